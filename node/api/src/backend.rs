@@ -27,7 +27,7 @@ use tokio::io::AsyncRead;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-use crate::{ApiError, Engine, Hub, Snapshot, StatusReport, Want};
+use crate::{ApiError, Engine, Hub, Snapshot, SnapshotQuery, StatusReport};
 
 /// All operations that the API needs from its node.
 pub trait Backend:
@@ -69,7 +69,7 @@ pub trait SystemBackend {
     /// Returns what this node waits for before it takes part in its cluster; `None` if it waits for nothing.
     fn waiting_for(&self) -> Option<String>;
 
-    /// Returns the hub to which this node publishes its events.
+    /// Returns the bus to which this node publishes its events.
     fn events(&self) -> Arc<Hub>;
 
     /// Returns the current time.
@@ -81,9 +81,9 @@ pub trait SystemBackend {
 pub trait SnapshotBackend {
     /// Copies what a request needs from this node's replicated state. Fails with [`ApiError::not_in_cluster`] outside a
     /// cluster.
-    async fn snapshot(&self, want: Want) -> Result<Snapshot, ApiError>;
+    async fn snapshot(&self, query: SnapshotQuery) -> Result<Snapshot, ApiError>;
 
-    /// Returns what tells that this node's replicated state has changed. Fails outside a cluster.
+    /// Returns a receiver that is notified when the replicated state changes. Fails outside a cluster.
     async fn watch_changes(&self) -> Result<watch::Receiver<()>, ApiError>;
 
     /// Returns the health of the cluster. Fails with [`ApiError::not_in_cluster`] outside a cluster.
@@ -114,10 +114,10 @@ pub trait SwarmBackend {
     async fn secret_equals(&self, id: ObjectId, data: Zeroizing<Vec<u8>>) -> Result<bool, WriteError>;
 
     /// Creates a new cluster with this node as its only member.
-    async fn init(&self, founding: Founding) -> Result<(), ApiError>;
+    async fn init(&self, options: Founding) -> Result<(), ApiError>;
 
     /// Joins an existing cluster.
-    async fn join(&self, joining: Joining) -> Result<(), ApiError>;
+    async fn join(&self, options: Joining) -> Result<(), ApiError>;
 
     /// Leaves the cluster and stops this node's tasks.
     async fn leave(&self, force: bool) -> Result<(), ApiError>;
@@ -132,7 +132,7 @@ pub trait SwarmBackend {
     async fn join_tokens(&self) -> Result<JoinTokens, ApiError>;
 
     /// Replaces join tokens, keys or settings. `version` is the index of the cluster object that the caller read.
-    async fn rotate(&self, what: Rotation, version: u64) -> Result<Written, WriteError>;
+    async fn rotate(&self, update: Rotation, version: u64) -> Result<Written, WriteError>;
 }
 
 /// The containers, images, volumes and network addresses of this node.
@@ -141,10 +141,10 @@ pub trait LocalBackend {
     /// Returns the driver's view of this node's containers, images and volumes. Fails if the driver has none.
     async fn inventory(&self) -> Result<Arc<dyn Inventory>, ApiError>;
 
-    /// Returns what keeps standalone containers without an engine. Fails outside a cluster.
+    /// Returns the manager of standalone containers of the embedded driver. Fails outside a cluster.
     async fn container_manager(&self) -> Result<Arc<dyn Keeper>, ApiError>;
 
-    /// Starts another program in the container of a task of this node; returns once the program runs.
+    /// Starts an exec process in the container of a task of this node; returns once it is running.
     async fn execute(&self, task: TaskId, program: &Program) -> Result<Launched, DriverError>;
 
     /// Returns the resource usage of the container of a task of this node.
@@ -153,7 +153,7 @@ pub trait LocalBackend {
     /// Lists the processes in the container of a task of this node, as `ps` does with these arguments.
     async fn processes(&self, task: TaskId, ps_args: &str) -> Result<Processes, DriverError>;
 
-    /// Removes the container of a task of this node, which has ended.
+    /// Removes the exited container of a task of this node.
     async fn remove_container(&self, task: TaskId) -> Result<(), DriverError>;
 
     /// Lists the images of this node.
@@ -244,7 +244,7 @@ pub struct Founding {
     pub settings: ClusterSettings,
     /// Settings that are only displayed, as in [`shoal_protocol::value::ClusterObject::shown`].
     pub shown: String,
-    /// Tells if this node takes tasks.
+    /// Whether this node accepts tasks.
     pub availability: Availability,
     /// The addresses of this node that the user gave.
     pub addresses: GivenAddresses,
@@ -257,7 +257,7 @@ pub struct Joining {
     pub seeds: Vec<String>,
     /// The join token.
     pub token: String,
-    /// Tells if this node takes tasks.
+    /// Whether this node accepts tasks.
     pub availability: Availability,
     /// The addresses of this node that the user gave.
     pub addresses: GivenAddresses,

@@ -1,6 +1,6 @@
-//! The Docker Engine behind this node, which answers requests about containers, images, builds and volumes.
+//! The reverse proxy to this node's Docker Engine, which serves containers, images, builds and volumes.
 //!
-//! Each request is passed on unchanged over a connection of its own: when either end closes, so does the other.
+//! Each request is forwarded unchanged over a connection of its own: when either end closes, so does the other.
 //! Requests that belong to the cluster never reach the engine (see [`routing`]), so that no client can make the engine
 //! join a swarm of its own.
 
@@ -29,29 +29,29 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::ApiError;
-use crate::server::api_version::{Asked, announced, versioned};
-use crate::server::caller::{Account, Caller};
-use crate::server::relay::{Client, outgoing, remove_hop_by_hop};
+use crate::server::api_version::{ApiVersion, max_version, split_version};
+use crate::server::caller::{Caller, QuotaKey};
+use crate::server::relay::{PendingUpgrade, remove_hop_by_hop, upstream_request};
 
 pub(super) mod overlay;
 pub mod routing;
 
-/// Requests in progress at the engine, streaming ones included: all, those of one client on another machine, and the
-/// part that no single user can take. Further ones get status 503.
-pub(super) const REQUESTS: Limits = Limits { total: 256, each: 64, own: 64 };
+/// Limits on concurrent requests to the engine, streaming ones included: in total, per remote client, and a reserve
+/// that no single user can take. Further requests get status 503.
+pub(super) const REQUEST_LIMITS: Limits = Limits { total: 256, each: 64, own: 64 };
 /// Timeout for connecting. The response itself has no timeout, because `docker stop -t 600` has to work.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the node's own queries to the engine.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a change that the node makes in the engine on behalf of a user.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+const MUTATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Upper bound on the bytes of a response to the node's own queries; a larger one is an error.
-const ANSWER_BYTES_MAX: usize = 4 << 20;
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// Upper bound on the bytes of a container listing that the node rewrites for a user.
 const LIST_BYTES_MAX: usize = 64 << 20;
-/// Timeout for the engine's `/_ping`, and the time for which its answer is cached.
+/// Timeout for the engine's `/_ping`, and the time for which its response is cached.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-const PING_EVERY: Duration = Duration::from_secs(10);
+const PING_CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// The address of an engine: `unix://PATH`, `tcp://HOST:PORT` or `http://HOST:PORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,21 +85,21 @@ impl fmt::Display for Address {
     }
 }
 
-/// The API that an engine speaks, as it reports in its `/_ping`.
+/// The versions that an engine reports in its `/_ping`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Spoken {
+pub(super) struct EngineVersion {
     /// The newest supported version, such as `1.41`.
     pub(super) version: String,
     /// The builder that clients should use; empty for the classic one.
     pub(super) builder: String,
 }
 
-/// A Docker Engine to which requests are passed on.
+/// The client that forwards requests to a Docker Engine.
 pub struct Engine {
     address: Address,
-    room: Room<Account>,
-    /// The last answer to a ping, and the time of the last ping.
-    spoken: Mutex<(Option<Spoken>, Option<Instant>)>,
+    permits: Room<QuotaKey>,
+    /// The last reported version, and the time of the last ping.
+    version: Mutex<(Option<EngineVersion>, Option<Instant>)>,
 }
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -110,23 +110,25 @@ type Io = TokioIo<Box<dyn Stream>>;
 impl Engine {
     /// Creates a client for an engine. Does not connect yet.
     pub fn new(address: Address) -> Self {
-        Self { address, room: Room::new(REQUESTS), spoken: Mutex::default() }
+        Self { address, permits: Room::new(REQUEST_LIMITS), version: Mutex::default() }
     }
 
-    /// Returns true if the engine answered its last ping, or an earlier one.
+    /// Returns true if the engine has ever responded to a ping.
     pub async fn answers(&self) -> bool {
-        self.spoken().await.is_some()
+        self.version().await.is_some()
     }
 
-    /// Passes a request on and returns the response as soon as it begins. A path without an API version gets the
-    /// client's, or else the one that clients are told: an engine answers in its newest, whose events and objects may
-    /// have other fields.
-    pub(super) async fn pass(&self, mut request: Request) -> Result<Response, ApiError> {
+    /// Forwards a request and returns as soon as the response begins. A path without an API version gets the client's
+    /// version, or else the advertised one: the engine would default to its newest, whose events and objects may have
+    /// other fields.
+    pub(super) async fn forward(&self, mut request: Request) -> Result<Response, ApiError> {
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
-        if versioned(path).is_none() {
-            let version = match request.extensions().get::<Asked>() {
-                Some(Asked(version)) => Some(version.clone()),
-                None => self.spoken().await.map(|spoken| announced(Some(&spoken.version)).to_owned()),
+        if split_version(path).is_none() {
+            let version = match request.extensions().get::<ApiVersion>() {
+                Some(ApiVersion(version)) => Some(version.clone()),
+                None => {
+                    self.version().await.map(|engine_version| max_version(Some(&engine_version.version)).to_owned())
+                }
             };
             if let Some(version) = version {
                 let uri = format!("/v{version}{path}").parse();
@@ -137,119 +139,120 @@ impl Engine {
     }
 
     async fn send(&self, mut request: Request) -> Result<Response, ApiError> {
-        let place = self.room.try_take(Caller::from_extensions(request.extensions()).account());
-        let place = place.ok_or_else(|| ApiError::unavailable("too many requests to the Docker Engine; try again"))?;
-        let client = Client::from_request(&mut request);
-        let request = outgoing(request)?;
+        let permit = self.permits.try_take(Caller::from_extensions(request.extensions()).quota_key());
+        let permit =
+            permit.ok_or_else(|| ApiError::unavailable("too many requests to the Docker Engine; try again"))?;
+        let client = PendingUpgrade::from_request(&mut request);
+        let request = upstream_request(request)?;
         let (mut sender, connection) = self.connect().await?;
-        let connection = drive(connection);
+        let connection = spawn_connection(connection);
         let sent = sender.send_request(request).await;
-        let mut response = sent.map_err(|error| self.broken(&error))?;
+        let mut response = sent.map_err(|error| self.connection_error(&error))?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let Some(client) = client else {
                 return Err(ApiError::new(
                     StatusCode::BAD_GATEWAY,
-                    "the Docker Engine switched protocols without being asked",
+                    "the Docker Engine switched protocols without an upgrade request",
                 ));
             };
-            client.join(&mut response, (place, connection));
+            client.splice(&mut response, (permit, connection));
             return Ok(response.map(|_| Body::empty()));
         }
         remove_hop_by_hop(response.headers_mut());
-        Ok(response.map(|body| Body::new(Held { body, _connection: connection, _place: place })))
+        Ok(response.map(|body| Body::new(GuardedBody { body, _connection: connection, _permit: permit })))
     }
 
     /// Sends a `GET` whose response is a long stream, and returns the response as soon as it begins.
     pub(super) async fn stream(&self, path: &str) -> Result<Response, ApiError> {
-        let ask = async {
-            let response = self.pass(question(Method::GET, path)?).await?;
-            if response.status().is_success() { Ok(response) } else { Err(self.refusal(response).await) }
+        let call = async {
+            let response = self.forward(empty_request(Method::GET, path)?).await?;
+            if response.status().is_success() { Ok(response) } else { Err(self.read_error(response).await) }
         };
-        self.within(QUESTION_TIMEOUT, ask).await
+        self.with_timeout(QUERY_TIMEOUT, call).await
     }
 
     /// Sends a `GET` and reads the whole response as JSON.
     pub(super) async fn get_json(&self, path: &str) -> Result<Value, ApiError> {
-        self.within(QUESTION_TIMEOUT, async { self.pass_for_value(question(Method::GET, path)?).await }).await
+        self.with_timeout(QUERY_TIMEOUT, async { self.forward_for_json(empty_request(Method::GET, path)?).await }).await
     }
 
-    /// Passes a request on and reads the whole response as JSON.
-    pub(super) async fn pass_for_value(&self, request: Request) -> Result<Value, ApiError> {
-        let response = self.pass(request).await?;
+    /// Forwards a request and reads the whole response as JSON.
+    pub(super) async fn forward_for_json(&self, request: Request) -> Result<Value, ApiError> {
+        let response = self.forward(request).await?;
         if !response.status().is_success() {
-            return Err(self.refusal(response).await);
+            return Err(self.read_error(response).await);
         }
-        self.value(response).await
+        self.read_json(response).await
     }
 
     /// Sends a request that changes something, with a JSON body.
     pub(super) async fn send_json(&self, method: Method, path: &str, body: &Value) -> Result<(), ApiError> {
-        let mut request = question(method, path)?;
+        let mut request = empty_request(method, path)?;
         request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         *request.body_mut() = Body::from(body.to_string());
-        let tell = async {
-            let response = self.pass(request).await?;
-            if response.status().is_success() { Ok(()) } else { Err(self.refusal(response).await) }
+        let call = async {
+            let response = self.forward(request).await?;
+            if response.status().is_success() { Ok(()) } else { Err(self.read_error(response).await) }
         };
-        self.within(CHANGE_TIMEOUT, tell).await
+        self.with_timeout(MUTATION_TIMEOUT, call).await
     }
 
     /// Reads the body of a response that is meant for a user.
-    pub(super) async fn read(&self, body: Body) -> Result<Bytes, ApiError> {
-        self.read_within(body, LIST_BYTES_MAX).await
+    pub(super) async fn read_body(&self, body: Body) -> Result<Bytes, ApiError> {
+        self.read_limited(body, LIST_BYTES_MAX).await
     }
 
-    async fn read_within(&self, body: Body, bytes_max: usize) -> Result<Bytes, ApiError> {
+    async fn read_limited(&self, body: Body, bytes_max: usize) -> Result<Bytes, ApiError> {
         let body = Limited::new(body, bytes_max).collect().await;
-        Ok(body.map_err(|error| self.broken(&error))?.to_bytes())
+        Ok(body.map_err(|error| self.connection_error(&error))?.to_bytes())
     }
 
-    async fn value(&self, response: Response) -> Result<Value, ApiError> {
-        let body = self.read_within(response.into_body(), ANSWER_BYTES_MAX).await?;
-        serde_json::from_slice(&body).map_err(|error| self.broken(&error))
+    async fn read_json(&self, response: Response) -> Result<Value, ApiError> {
+        let body = self.read_limited(response.into_body(), RESPONSE_BYTES_MAX).await?;
+        serde_json::from_slice(&body).map_err(|error| self.connection_error(&error))
     }
 
-    async fn refusal(&self, response: Response) -> ApiError {
+    async fn read_error(&self, response: Response) -> ApiError {
         let status = response.status();
-        match self.value(response).await {
+        match self.read_json(response).await {
             Ok(value) => ApiError::new(status, value["message"].as_str().unwrap_or_default()),
             Err(error) => error,
         }
     }
 
-    /// Returns the API that the engine speaks, at most [`PING_EVERY`] old; `None` if it never answered.
-    pub(super) async fn spoken(&self) -> Option<Spoken> {
-        let asked = self.known().1;
-        if asked.is_some_and(|asked| asked.elapsed() < PING_EVERY) {
-            return self.last_spoken();
+    /// Returns the engine's version, at most [`PING_CACHE_TTL`] old; `None` if it never answered.
+    pub(super) async fn version(&self) -> Option<EngineVersion> {
+        let last_ping = self.version_cache().1;
+        if last_ping.is_some_and(|last_ping| last_ping.elapsed() < PING_CACHE_TTL) {
+            return self.cached_version();
         }
-        let ping = async { self.send(question(Method::HEAD, "/_ping")?).await };
-        let said = self.within(PING_TIMEOUT, ping).await.ok().and_then(|answer| {
-            let text = |name| Some(answer.headers().get(name)?.to_str().ok()?.to_owned());
-            Some(Spoken { version: text("api-version")?, builder: text("builder-version").unwrap_or_default() })
+        let ping = async { self.send(empty_request(Method::HEAD, "/_ping")?).await };
+        let reported = self.with_timeout(PING_TIMEOUT, ping).await.ok().and_then(|response| {
+            let text = |name| Some(response.headers().get(name)?.to_str().ok()?.to_owned());
+            Some(EngineVersion { version: text("api-version")?, builder: text("builder-version").unwrap_or_default() })
         });
-        let mut known = self.known();
-        known.1 = Some(Instant::now());
+        let mut cache = self.version_cache();
+        cache.1 = Some(Instant::now());
         // An engine that is restarting will most likely speak the same version as before.
-        if said.is_some() {
-            known.0 = said;
+        if reported.is_some() {
+            cache.0 = reported;
         }
-        known.0.clone()
+        cache.0.clone()
     }
 
-    /// Returns the cached answer of [`Self::spoken`] without asking the engine.
-    pub(super) fn last_spoken(&self) -> Option<Spoken> {
-        self.known().0.clone()
+    /// Returns the cached result of [`Self::version`] without asking the engine.
+    pub(super) fn cached_version(&self) -> Option<EngineVersion> {
+        self.version_cache().0.clone()
     }
 
     /// Returns the number of requests in progress at the engine.
     #[cfg(test)]
-    pub(super) fn in_use(&self) -> usize {
-        self.room.used()
+    pub(super) fn in_flight(&self) -> usize {
+        self.permits.used()
     }
 
-    fn known(&self) -> MutexGuard<'_, (Option<Spoken>, Option<Instant>)> {
-        self.spoken.lock()
+    fn version_cache(&self) -> MutexGuard<'_, (Option<EngineVersion>, Option<Instant>)> {
+        self.version.lock()
     }
 
     async fn connect(&self) -> Result<(SendRequest<Body>, Connection<Io, Body>), ApiError> {
@@ -265,10 +268,14 @@ impl Engine {
         let stream = stream.map_err(|error| {
             ApiError::unavailable(format!("the Docker Engine at {} does not answer: {error}", self.address))
         })?;
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| self.broken(&error))
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| self.connection_error(&error))
     }
 
-    async fn within<T>(&self, limit: Duration, call: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
+    async fn with_timeout<T>(
+        &self,
+        limit: Duration,
+        call: impl Future<Output = Result<T, ApiError>>,
+    ) -> Result<T, ApiError> {
         tokio::time::timeout(limit, call).await.unwrap_or_else(|_| {
             let seconds = limit.as_secs();
             Err(ApiError::unavailable(format!(
@@ -278,33 +285,33 @@ impl Engine {
         })
     }
 
-    fn broken(&self, error: &dyn fmt::Display) -> ApiError {
+    fn connection_error(&self, error: &dyn fmt::Display) -> ApiError {
         let text = format!("the connection to the Docker Engine at {} failed: {error}", self.address);
         ApiError::new(StatusCode::BAD_GATEWAY, text)
     }
 }
 
 /// Runs a connection until the returned handle is dropped.
-fn drive(connection: Connection<Io, Body>) -> AbortOnDropHandle<()> {
+fn spawn_connection(connection: Connection<Io, Body>) -> AbortOnDropHandle<()> {
     AbortOnDropHandle::new(tokio::spawn(async move {
         // A failure shows in the response, or on the upgraded connection.
         let _ = connection.with_upgrades().await;
     }))
 }
 
-fn question(method: Method, path: &str) -> Result<Request, ApiError> {
+fn empty_request(method: Method, path: &str) -> Result<Request, ApiError> {
     let request = Request::builder().method(method).uri(path).body(Body::empty());
     request.map_err(|error| ApiError::internal(error.to_string()))
 }
 
-/// A response's body together with the connection and the place, which have to last until it is read.
-struct Held {
+/// A response's body together with its connection and permit, which are held until it is read.
+struct GuardedBody {
     body: Incoming,
     _connection: AbortOnDropHandle<()>,
-    _place: Place<Account>,
+    _permit: Place<QuotaKey>,
 }
 
-impl hyper::body::Body for Held {
+impl hyper::body::Body for GuardedBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -329,7 +336,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_those_that_the_driver_takes() {
+    fn unix_tcp_and_http_addresses_are_parsed() {
         for (text, want) in [
             ("unix:///var/run/docker.sock", Some("unix:///var/run/docker.sock")),
             ("tcp://10.0.0.1:2375", Some("tcp://10.0.0.1:2375")),

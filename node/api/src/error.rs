@@ -12,7 +12,7 @@ use shoal_protocol::write::WriteError;
 use crate::BODY_BYTES_MAX;
 
 /// The error of a worker for requests that only managers answer. Source: Docker Engine 20.10, as captured.
-const ONLY_MANAGERS: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. \
+const NOT_MANAGER: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. \
                              Please run this command on a manager node or promote the current node to a manager.";
 
 /// The error for creating or joining a cluster on a node that already is a member. Source: Docker Engine, the same
@@ -40,7 +40,7 @@ impl ApiError {
         Self { status, message: message.into() }
     }
 
-    /// Returns the error for a malformed or meaningless request (400).
+    /// Returns the error for a malformed or invalid request (400).
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
@@ -50,7 +50,7 @@ impl ApiError {
         Self::new(StatusCode::NOT_FOUND, format!("{kind} {name} not found"))
     }
 
-    /// Returns the error for an identifier prefix that fits several objects (400).
+    /// Returns the error for an identifier prefix that matches several objects (400).
     pub fn ambiguous(kind: &str, name: &str, count: usize) -> Self {
         Self::invalid(format!("{kind} {name} is ambiguous ({count} matches found)"))
     }
@@ -60,8 +60,8 @@ impl ApiError {
         Self::new(StatusCode::NOT_IMPLEMENTED, format!("{what} is not supported yet"))
     }
 
-    /// Returns the error for a Docker feature that has no meaning in shoal (501); `instead` names the alternative.
-    pub fn meaningless(what: &str, instead: &str) -> Self {
+    /// Returns the error for a Docker feature that is not supported here (501); `instead` names the alternative.
+    pub fn unsupported_with_hint(what: &str, instead: &str) -> Self {
         Self::new(StatusCode::NOT_IMPLEMENTED, format!("{what} is not supported: {instead}"))
     }
 
@@ -80,9 +80,9 @@ impl ApiError {
         Self::unavailable(format!("this node does not take part in its cluster yet: {missing}"))
     }
 
-    /// Returns the error for a worker that cannot decrypt the answer, which only managers can (503).
-    pub fn only_managers() -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, ONLY_MANAGERS)
+    /// Returns the error for a worker that cannot decrypt the response, which only managers can (503).
+    pub fn not_manager() -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, NOT_MANAGER)
     }
 
     /// Returns the error for a node that cannot answer now, because it shuts down or is overloaded (503).
@@ -121,7 +121,7 @@ impl From<WriteError> for ApiError {
             WriteError::NotFound(_) => return Self::new(StatusCode::NOT_FOUND, text),
             WriteError::NoQuorum(_) | WriteError::ShuttingDown => return Self::unavailable(text),
             WriteError::NotManager { managers } => {
-                return Self::unavailable(format!("{ONLY_MANAGERS} Managers: {}", managers.join(", ")));
+                return Self::unavailable(format!("{NOT_MANAGER} Managers: {}", managers.join(", ")));
             }
             WriteError::NoCluster => return Self::not_in_cluster(),
             WriteError::Storage(_) => return Self::new(StatusCode::INSUFFICIENT_STORAGE, text),
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_have_dockers_status_and_words() {
+    fn write_errors_have_dockers_status_and_message() {
         for (error, status, message) in [
             (WriteError::Invalid("no".into()), 400, "rpc error: code = InvalidArgument desc = no"),
             (WriteError::NotFound("service x not found".into()), 404, "service x not found"),
@@ -180,7 +180,7 @@ mod tests {
             (
                 WriteError::NotManager { managers: vec!["10.0.0.1:2377".into()] },
                 503,
-                &format!("{ONLY_MANAGERS} Managers: 10.0.0.1:2377"),
+                &format!("{NOT_MANAGER} Managers: 10.0.0.1:2377"),
             ),
             (WriteError::Storage("/data: full".into()), 507, "/data: full"),
             (WriteError::Busy, 429, "too many writes are waiting; try again"),

@@ -1,7 +1,7 @@
 //! `GET /events`: past events, and new ones as they happen.
 //!
 //! Cluster events are derived from this node's copy of the replicated state: every node reports them, each when it
-//! learns of the change. Container events come from the engine behind this node or, without one, from the node itself.
+//! learns of the change. Container events come from the local Docker Engine or, without one, from the node itself.
 //!
 //! An event of the cluster is the difference between two states of an object.
 
@@ -24,17 +24,17 @@ use tokio::sync::broadcast::error::RecvError;
 use self::docker::EngineEvents;
 use self::message::FILTERS;
 use crate::server::filters::Filters;
-use crate::server::query::moment;
+use crate::server::query::parse_timestamp;
 use crate::{Api, ApiError, Engine};
 
+mod bus;
 pub mod difference;
 mod docker;
-mod hub;
 mod message;
 
-pub(crate) use self::message::without_version;
+pub(crate) use self::message::repository_name;
 pub use self::message::{Event, Scope};
-pub use hub::Hub;
+pub use bus::Hub;
 
 #[derive(Debug, Deserialize)]
 pub(super) struct EventsQuery {
@@ -45,37 +45,37 @@ pub(super) struct EventsQuery {
 
 /// The parsed parameters of a request.
 #[derive(Debug, Clone)]
-struct Wanted {
+struct EventsOptions {
     filters: Filters,
     /// The filters as the client sent them, to be passed to the engine.
-    text: String,
+    raw_filters: String,
     since: Option<WallTime>,
     until: Option<WallTime>,
 }
 
-impl Wanted {
+impl EventsOptions {
     fn parse(query: &EventsQuery) -> Result<Self, ApiError> {
         let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
-        let wanted = Self {
+        let options = Self {
             filters,
-            text: query.filters.clone().unwrap_or_default(),
-            since: moment("since", query.since.as_deref())?,
-            until: moment("until", query.until.as_deref())?,
+            raw_filters: query.filters.clone().unwrap_or_default(),
+            since: parse_timestamp("since", query.since.as_deref())?,
+            until: parse_timestamp("until", query.until.as_deref())?,
         };
-        match (wanted.since, wanted.until) {
+        match (options.since, options.until) {
             (Some(since), Some(until)) if since > until => {
                 Err(ApiError::invalid(format!("`since` time ({since}) cannot be after `until` time ({until})")))
             }
-            _ => Ok(wanted),
+            _ => Ok(options),
         }
     }
 
     /// Returns true if a past event belongs to the response. Without `since` and `until`, none does.
-    fn is_remembered(&self, event: &Event) -> bool {
-        let asked = self.since.is_some() || self.until.is_some();
+    fn includes_past(&self, event: &Event) -> bool {
+        let has_range = self.since.is_some() || self.until.is_some();
         let in_time =
             self.since.is_none_or(|since| event.time >= since) && self.until.is_none_or(|until| event.time <= until);
-        asked && in_time && event.fits(&self.filters)
+        has_range && in_time && event.matches(&self.filters)
     }
 
     /// Returns true if the filters allow events that concern this node alone.
@@ -85,13 +85,13 @@ impl Wanted {
 }
 
 impl Api {
-    /// Reports what a user has done with an image.
-    pub(crate) fn tell_of_image(&self, action: &'static str, id: &str, name: &str) {
+    /// Emits an image event.
+    pub(crate) fn emit_image_event(&self, action: &'static str, id: &str, name: &str) {
         self.publish_event("image", action, id, ("name", name));
     }
 
-    /// Reports what a user has done with a volume.
-    pub(crate) fn tell_of_volume(&self, action: &'static str, name: &str) {
+    /// Emits a volume event.
+    pub(crate) fn emit_volume_event(&self, action: &'static str, name: &str) {
         self.publish_event("volume", action, name, ("driver", "local"));
     }
 
@@ -119,38 +119,38 @@ enum Line {
 }
 
 /// `GET /events`.
-pub(super) async fn show(State(api): State<Api>, Query(query): Query<EventsQuery>) -> Result<Response, ApiError> {
-    let wanted = Wanted::parse(&query)?;
-    let listening = api.backend.events().listen();
+pub(super) async fn subscribe(State(api): State<Api>, Query(query): Query<EventsQuery>) -> Result<Response, ApiError> {
+    let options = EventsOptions::parse(&query)?;
+    let subscription = api.backend.events().subscribe();
     // Events up to this moment are taken from the history, later ones from the live streams.
     let now = api.backend.now();
-    let remembered: Vec<(WallTime, Bytes)> = listening
-        .before
+    let history: Vec<(WallTime, Bytes)> = subscription
+        .history
         .iter()
-        .filter(|event| wanted.is_remembered(event))
-        .map(|event| (event.time, event.line().into()))
+        .filter(|event| options.includes_past(event))
+        .map(|event| (event.time, event.to_json_line().into()))
         .collect();
-    let engine = api.backend.engine().filter(|_| wanted.may_be_local());
-    let behind = engine.map(|engine| EngineEvents::new(engine, wanted.text.clone()));
-    let asks_for_past = wanted.since.is_some() || wanted.until.is_some();
-    let mut past = remembered;
-    if let (Some(behind), true) = (&behind, asks_for_past) {
-        past.extend(behind.past(wanted.since, wanted.until.unwrap_or(now).min(now)).await?);
+    let engine = api.backend.engine().filter(|_| options.may_be_local());
+    let engine_events = engine.map(|engine| EngineEvents::new(engine, options.raw_filters.clone()));
+    let has_range = options.since.is_some() || options.until.is_some();
+    let mut past = history;
+    if let (Some(engine_events), true) = (&engine_events, has_range) {
+        past.extend(engine_events.past(options.since, options.until.unwrap_or(now).min(now)).await?);
         past.sort_by_key(|(time, _)| *time);
     }
     let past = stream::iter(past).map(|(_, line)| Line::Next(line));
-    if wanted.until.is_some_and(|until| until <= now) {
-        return Ok(answer(past.boxed()));
+    if options.until.is_some_and(|until| until <= now) {
+        return Ok(stream_response(past.boxed()));
     }
-    let ours = live(listening.from_now_on, wanted.clone());
-    let lines = match behind {
-        Some(behind) => {
-            let theirs = behind.from(now).await?.map(Line::Next);
-            past.chain(stream::select(ours, theirs)).boxed()
+    let from_daemon = live(subscription.receiver, options.clone());
+    let lines = match engine_events {
+        Some(engine_events) => {
+            let from_engine = engine_events.follow(now).await?.map(Line::Next);
+            past.chain(stream::select(from_daemon, from_engine)).boxed()
         }
-        None => past.chain(ours).boxed(),
+        None => past.chain(from_daemon).boxed(),
     };
-    Ok(answer(match wanted.until {
+    Ok(stream_response(match options.until {
         Some(until) => {
             let left = Duration::from_nanos(until.0.saturating_sub(now.0));
             lines.take_until(tokio::time::sleep(left)).boxed()
@@ -160,40 +160,43 @@ pub(super) async fn show(State(api): State<Api>, Query(query): Query<EventsQuery
 }
 
 /// Streams this node's events as they happen, until the client is too slow.
-fn live(events: Receiver<Arc<Event>>, wanted: Wanted) -> impl futures::Stream<Item = Line> {
-    stream::unfold((Some(events), wanted), |(events, wanted)| async move {
+fn live(events: Receiver<Arc<Event>>, options: EventsOptions) -> impl futures::Stream<Item = Line> {
+    stream::unfold((Some(events), options), |(events, options)| async move {
         let mut events = events?;
         loop {
             match events.recv().await {
-                Ok(event) if event.fits(&wanted.filters) => {
-                    return Some((Line::Next(event.line().into()), (Some(events), wanted)));
+                Ok(event) if event.matches(&options.filters) => {
+                    return Some((Line::Next(event.to_json_line().into()), (Some(events), options)));
                 }
                 Ok(_) => {}
                 Err(RecvError::Closed) => return None,
                 Err(RecvError::Lagged(count)) => {
                     tracing::warn!(count, "dropped a client of /events that read too slowly");
-                    return Some((Line::Last(overflow(count).into()), (None, wanted)));
+                    return Some((Line::Last(overflow(count).into()), (None, options)));
                 }
             }
         }
     })
 }
 
-/// Returns the last line for a client that was too slow, so that it does not take its events for complete.
+/// Returns the last line for a client that was too slow, which tells it that events are missing.
 fn overflow(missed: u64) -> String {
     let attributes = [
         ("name".to_owned(), "shoal".to_owned()),
-        ("error".to_owned(), format!("this reader was too slow: {missed} events are missing, and no more come")),
+        (
+            "error".to_owned(),
+            format!("this reader was too slow: {missed} events were dropped, and the stream ends here"),
+        ),
     ];
     let time = WallTime::default();
     let kind = "daemon";
     let action = "overflow";
     let id = String::new();
     let scope = Scope::Local;
-    Event { kind, action, id, attributes: attributes.into(), scope, time }.line()
+    Event { kind, action, id, attributes: attributes.into(), scope, time }.to_json_line()
 }
 
-fn answer(lines: BoxStream<'static, Line>) -> Response {
+fn stream_response(lines: BoxStream<'static, Line>) -> Response {
     let bytes = lines.scan(false, |ended, line| {
         let line = if *ended { None } else { Some(line) };
         std::future::ready(line.map(|line| match line {

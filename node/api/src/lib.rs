@@ -1,7 +1,11 @@
 //! The HTTP API: the part of Docker's Engine API that clients need to drive a cluster, and a few calls of shoal's own.
 //!
-//! A handler asks the [`Backend`] for a [`snapshot::Snapshot`] and renders it; it does not know how the cluster
-//! decides. Every node answers reads from its own copy of the replicated state. Writes go to [`Backend::write`].
+//! A handler gets a [`Snapshot`] from the [`Backend`] and renders it; it does not know how the cluster decides. Every
+//! node serves reads from its own replica. Writes go to [`SwarmBackend::write`].
+//!
+//! Every request passes the middleware in [`server`], which sends it to [`docker_proxy`] or to a handler. The routes
+//! are defined beside their handlers: in `swarm` for the cluster, `local` for this node's containers, images and
+//! volumes, `shoal` for what Docker does not have, and `system` for the daemon itself.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -11,7 +15,7 @@ use axum::extract::DefaultBodyLimit;
 use shoal_control::quota::Limits;
 use shoal_network::room::Room;
 
-use self::server::caller::Account;
+use self::server::caller::QuotaKey;
 
 mod backend;
 pub mod docker_proxy;
@@ -19,15 +23,14 @@ pub mod error;
 pub mod events;
 pub mod listen;
 mod local;
+mod logs;
 pub mod metrics;
 mod name_generator;
-pub mod render;
+mod render;
 pub mod server;
 mod shoal;
 pub mod snapshot;
 mod swarm;
-
-mod logs;
 mod system;
 
 #[cfg(test)]
@@ -43,26 +46,26 @@ pub use events::Hub;
 pub use metrics::Metrics;
 pub use server::caller::FromPeer;
 pub use shoal::volumes::peer_routes::COPY_HEADER;
-pub use snapshot::{Snapshot, StatusReport, Want};
+pub use snapshot::{Snapshot, SnapshotQuery, StatusReport};
 
 /// Upper bound on the bytes of a request's body; larger ones get status 413. Images are streamed and have no limit
 /// here.
 pub const BODY_BYTES_MAX: usize = 1 << 20;
-/// Requests in progress at once: all, those of one client on another machine or of one other node, and the part for
-/// users of this machine. Further ones get status 503.
-const REQUESTS: Limits = Limits { total: 512, each: 128, own: 128 };
+/// Limits on concurrent requests: in total, per remote client or peer, and reserved for local users. Further requests
+/// get status 503.
+const REQUEST_LIMITS: Limits = Limits { total: 512, each: 128, own: 128 };
 
 /// The state that all handlers share. Cheap to clone.
 #[derive(Clone)]
 struct Api {
     backend: Arc<dyn Backend>,
     metrics: Arc<Metrics>,
-    room: Room<Account>,
-    /// Places for checks of networks.
-    checks: Room<Account>,
+    request_permits: Room<QuotaKey>,
+    /// Limits concurrent network checks.
+    network_check_permits: Room<QuotaKey>,
     /// Number of requests so far; each request is logged with its number.
-    requests: Arc<AtomicU64>,
-    page: Arc<shoal::page::Latest>,
+    request_count: Arc<AtomicU64>,
+    page_cache: Arc<shoal::page::PageCache>,
     execs: local::exec::Execs,
 }
 
@@ -71,10 +74,10 @@ pub fn router(backend: Arc<dyn Backend>, metrics: Arc<Metrics>) -> Router {
     let api = Api {
         backend,
         metrics,
-        room: Room::new(REQUESTS),
-        checks: Room::new(shoal::network_check::CHECKS),
-        requests: Arc::default(),
-        page: Arc::default(),
+        request_permits: Room::new(REQUEST_LIMITS),
+        network_check_permits: Room::new(shoal::network_check::CHECK_LIMITS),
+        request_count: Arc::default(),
+        page_cache: Arc::default(),
         execs: local::exec::Execs::default(),
     };
     let routes = system::routes()
@@ -85,6 +88,7 @@ pub fn router(backend: Arc<dyn Backend>, metrics: Arc<Metrics>) -> Router {
         .method_not_allowed_fallback(server::unsupported::fallback)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .with_state(api.clone());
-    // The gate removes the version from the path, which has to happen before routing. So it wraps the whole router.
-    Router::new().fallback_service(routes).layer(axum::middleware::from_fn_with_state(api, server::middleware::pass))
+    // The middleware removes the version from the path, which has to happen before routing. So it wraps the whole
+    // router.
+    Router::new().fallback_service(routes).layer(axum::middleware::from_fn_with_state(api, server::middleware::handle))
 }

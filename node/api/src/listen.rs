@@ -1,7 +1,7 @@
 //! The Unix sockets and TCP ports on which the API is served.
 //!
-//! Every client that is admitted may do everything, unless the socket only reads: the API gives the rights of root. So
-//! a TCP port either requires client certificates or listens on a loopback address.
+//! Every client that is admitted may do everything, unless the socket is read-only: the API gives the rights of root.
+//! So a TCP port either requires client certificates or listens on a loopback address.
 
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -16,8 +16,8 @@ use tokio::net::unix::SocketAddr;
 use tokio::net::{UnixListener, UnixStream};
 
 use self::connection::Connection;
-use self::serve::Client;
-use crate::server::caller::{Account, Caller, Who};
+use self::serve::ClientConnection;
+use crate::server::caller::{Caller, Identity, QuotaKey};
 
 mod connection;
 mod cross_origin;
@@ -33,14 +33,14 @@ pub use serve::serve_stream;
 pub use tcp::TcpSocket;
 pub use tls::{Tls, TlsError, TlsFiles};
 
-/// Open connections of one socket or port: all, those of one client on another machine, and the part that no single
-/// user can take. Further ones are closed at once.
-const CONNECTIONS: Limits = Limits { total: 1024, each: 256, own: 128 };
-/// The members of these Unix groups may use the API without being root: all of it, and what only reads.
+/// Limits on open connections of one listener: in total, per remote client, and a reserve that no single user can take.
+/// Further connections are closed at once.
+const CONNECTION_LIMITS: Limits = Limits { total: 1024, each: 256, own: 128 };
+/// The Unix groups whose members may use the API without being root: with full access, and read-only.
 const GROUP: &str = "shoal";
-const READERS: &str = "shoal-read";
+const READ_ONLY_GROUP: &str = "shoal-read";
 /// Permissions of the socket's file: read and write for owner and group.
-const MODE: u32 = 0o660;
+const SOCKET_MODE: u32 = 0o660;
 /// The reason why a socket or port could not be opened. No file that is in use was removed.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
@@ -73,7 +73,7 @@ pub enum ListenError {
          'ssh -L'",
         if *with_tls { ", as TLS without --tlsverify does not check client certificates" } else { "" }
     )]
-    Open {
+    Unauthenticated {
         /// The address as it was configured.
         endpoint: TcpEndpoint,
         /// The address to which the host name resolves.
@@ -86,7 +86,7 @@ pub enum ListenError {
 /// An open socket or port.
 pub enum Listening {
     /// A Unix socket.
-    Unix(Socket),
+    Unix(UnixSocket),
     /// A TCP port.
     Tcp(Box<TcpSocket>),
 }
@@ -94,16 +94,16 @@ pub enum Listening {
 impl Listening {
     /// Opens a socket or port; `tls` is for ports only. Logs a warning if every user of this machine can change the
     /// cluster.
-    pub async fn open(endpoint: &Endpoint, tls: Option<&Tls>, reads_only: bool) -> Result<Self, ListenError> {
+    pub async fn open(endpoint: &Endpoint, tls: Option<&Tls>, read_only: bool) -> Result<Self, ListenError> {
         let tcp = match endpoint {
-            Endpoint::Unix(path) => return Socket::bind(path, reads_only).map(Self::Unix),
+            Endpoint::Unix(path) => return UnixSocket::bind(path, read_only).map(Self::Unix),
             Endpoint::Tcp(tcp) => tcp,
         };
-        let socket = TcpSocket::bind(tcp, tls, reads_only).await?;
+        let socket = TcpSocket::bind(tcp, tls, read_only).await?;
         match tls {
-            _ if reads_only => tracing::info!(%endpoint, "clients can read the state of the cluster here"),
+            _ if read_only => tracing::info!(%endpoint, "clients can read the state of the cluster here"),
             None => tracing::warn!(%endpoint, "every user of this machine has root rights through the API"),
-            Some(tls) if !tls.verifies => {
+            Some(tls) if !tls.verifies_clients => {
                 tracing::warn!(%endpoint, "every user of this machine has root rights through the API; restrict it with --tlsverify");
             }
             Some(_) => tracing::info!(%endpoint, "the API accepts clients with a certificate signed by --tlscacert"),
@@ -122,11 +122,11 @@ impl Listening {
 
 /// An open Unix socket. Its file is removed when it is dropped.
 #[derive(Debug)]
-pub struct Socket {
+pub struct UnixSocket {
     listener: UnixListener,
     file: SocketFile,
-    reads_only: bool,
-    room: Room<Account>,
+    read_only: bool,
+    connection_permits: Room<QuotaKey>,
 }
 
 #[derive(Debug)]
@@ -139,9 +139,9 @@ impl Drop for SocketFile {
     }
 }
 
-impl Socket {
+impl UnixSocket {
     /// Opens a socket. Replaces a file that a dead daemon left behind.
-    pub fn bind(path: &Path, reads_only: bool) -> Result<Self, ListenError> {
+    pub fn bind(path: &Path, read_only: bool) -> Result<Self, ListenError> {
         let failed = |source| ListenError::Failed { path: path.to_owned(), source };
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent).map_err(failed)?;
@@ -161,12 +161,17 @@ impl Socket {
         temporary.push(format!(".{}", std::process::id()));
         let temporary = SocketFile(temporary.into());
         let listener = UnixListener::bind(&temporary.0).map_err(failed)?;
-        if let Some(group) = group_id(if reads_only { READERS } else { GROUP }) {
+        if let Some(group) = group_id(if read_only { READ_ONLY_GROUP } else { GROUP }) {
             std::os::unix::fs::chown(&temporary.0, None, Some(group)).map_err(failed)?;
         }
-        fs::set_permissions(&temporary.0, fs::Permissions::from_mode(MODE)).map_err(failed)?;
+        fs::set_permissions(&temporary.0, fs::Permissions::from_mode(SOCKET_MODE)).map_err(failed)?;
         fs::rename(&temporary.0, path).map_err(failed)?;
-        Ok(Self { listener, file: SocketFile(path.to_owned()), reads_only, room: Room::new(CONNECTIONS) })
+        Ok(Self {
+            listener,
+            file: SocketFile(path.to_owned()),
+            read_only,
+            connection_permits: Room::new(CONNECTION_LIMITS),
+        })
     }
 
     /// Serves the API until `shutdown` resolves and the requests in progress are answered.
@@ -189,7 +194,7 @@ fn group_id(name: &str) -> Option<u32> {
     })
 }
 
-impl Listener for Socket {
+impl Listener for UnixSocket {
     type Io = Connection<UnixStream>;
     type Addr = SocketAddr;
 
@@ -197,11 +202,13 @@ impl Listener for Socket {
         loop {
             let (stream, address) = Listener::accept(&mut self.listener).await;
             let Ok(peer) = stream.peer_cred() else { continue };
-            let who = Who::Program { uid: peer.uid(), pid: peer.pid().unwrap_or_default() };
-            let caller = Caller { who, reads_only: self.reads_only };
-            match self.room.try_take(caller.account()) {
-                Some(place) => return (Connection::new(stream, caller, place), address),
-                None => tracing::debug!(uid = peer.uid(), "closed a connection: this user has too many"),
+            let identity = Identity::UnixProcess { uid: peer.uid(), pid: peer.pid().unwrap_or_default() };
+            let caller = Caller { identity, read_only: self.read_only };
+            match self.connection_permits.try_take(caller.quota_key()) {
+                Some(permit) => return (Connection::new(stream, caller, permit), address),
+                None => {
+                    tracing::debug!(uid = peer.uid(), "closed a connection: the user has reached the connection limit")
+                }
             }
         }
     }
@@ -211,7 +218,7 @@ impl Listener for Socket {
     }
 }
 
-impl Client for Connection<UnixStream> {
+impl ClientConnection for Connection<UnixStream> {
     fn hangup(&self) -> Hangup {
         self.hangup()
     }

@@ -9,10 +9,10 @@ use axum::routing::{get, post};
 use crate::Api;
 
 pub(crate) mod containers;
-pub(crate) mod disk_usage;
+mod disk_usage;
 pub(crate) mod exec;
 pub(crate) mod images;
-pub(crate) mod networks;
+mod networks;
 pub(crate) mod prune;
 pub(crate) mod registry;
 pub(crate) mod volumes;

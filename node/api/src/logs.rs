@@ -1,4 +1,4 @@
-//! The output of tasks and services, collected from the nodes on which the tasks ran.
+//! The logs of containers, tasks and services, collected from the nodes on which they ran.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,11 +17,11 @@ use shoal_protocol::docker_api::frame::HEADER_BYTES;
 use shoal_protocol::token::Role;
 use shoal_protocol::{ServiceId, TaskId, WallTime};
 
-use self::reader::{Collection, Output};
+use self::reader::{LogReader, ReaderGroup};
 use crate::server::caller::FromPeer;
 use crate::server::frames::{self, Frames};
-use crate::server::query::{is_on, moment};
-use crate::snapshot::{PickTasks, Snapshot, TaskView, Want};
+use crate::server::query::{is_true, parse_timestamp};
+use crate::snapshot::{Snapshot, SnapshotQuery, TaskSelector, TaskView};
 use crate::{Api, ApiError};
 
 mod reader;
@@ -32,9 +32,9 @@ const FORWARDED: &str = "x-shoal-forwarded";
 /// Upper bound on tasks whose output one request collects; the newest are taken.
 const TASKS_MAX: usize = 1000;
 /// Upper bound on tasks whose output is opened at the same time.
-const BEGUN_AT_ONCE: usize = 16;
-/// Interval at which new tasks are looked for while a service is followed.
-const SEARCH_EVERY: Duration = Duration::from_millis(500);
+const CONCURRENT_OPENS_MAX: usize = 16;
+/// Interval of the poll for new tasks while a service is followed.
+const TASK_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The parameters of Docker's `logs` calls, as text.
 #[derive(Debug, Deserialize)]
@@ -51,7 +51,7 @@ pub(super) struct LogsQuery {
 
 /// The parsed parameters of a `logs` call.
 #[derive(Debug, Clone, Copy)]
-struct Wanted {
+struct LogOptions {
     stdout: bool,
     stderr: bool,
     timestamps: bool,
@@ -61,10 +61,10 @@ struct Wanted {
     until: Option<WallTime>,
 }
 
-impl Wanted {
+impl LogOptions {
     fn parse(query: &LogsQuery) -> Result<Self, ApiError> {
-        let stdout = is_on(query.stdout.as_deref());
-        let stderr = is_on(query.stderr.as_deref());
+        let stdout = is_true(query.stdout.as_deref());
+        let stderr = is_true(query.stderr.as_deref());
         if !stdout && !stderr {
             return Err(ApiError::invalid("Bad parameters: you must choose at least one stream"));
         }
@@ -74,28 +74,28 @@ impl Wanted {
             number if number.parse::<i64>().is_ok_and(i64::is_negative) => None,
             number => Some(number.parse().map_err(|_| ApiError::invalid(format!("invalid value for tail: {number}")))?),
         };
-        let since = moment("since", query.since.as_deref())?;
+        let since = parse_timestamp("since", query.since.as_deref())?;
         Ok(Self {
             stdout,
             stderr,
-            timestamps: is_on(query.timestamps.as_deref()),
-            details: is_on(query.details.as_deref()),
-            query: LogQuery { tail, since, follow: is_on(query.follow.as_deref()) },
-            until: moment("until", query.until.as_deref())?,
+            timestamps: is_true(query.timestamps.as_deref()),
+            details: is_true(query.details.as_deref()),
+            query: LogQuery { tail, since, follow: is_true(query.follow.as_deref()) },
+            until: parse_timestamp("until", query.until.as_deref())?,
         })
     }
 
     /// Parses the parameters of calls about tasks and services, which do not support `until`. Source: Docker Engine API
     /// v1.50.
-    fn of_tasks(query: &LogsQuery) -> Result<Self, ApiError> {
-        let wanted = Self::parse(query)?;
-        match wanted.until {
-            None => Ok(wanted),
+    fn parse_for_tasks(query: &LogsQuery) -> Result<Self, ApiError> {
+        let options = Self::parse(query)?;
+        match options.until {
+            None => Ok(options),
             Some(_) => Err(ApiError::invalid("until is not supported for the logs of services and tasks")),
         }
     }
 
-    fn wants(&self, stream: LogStream) -> bool {
+    fn includes(&self, stream: LogStream) -> bool {
         match stream {
             LogStream::Stdout => self.stdout,
             LogStream::Stderr => self.stderr,
@@ -119,52 +119,52 @@ impl Wanted {
     }
 }
 
-/// `GET /tasks/{id}/logs`. Another node gets the output of this node's tasks alone, so that no node asks a third one in
-/// its place.
-pub(super) async fn of_task(
+/// `GET /tasks/{id}/logs`. A peer gets the logs of this node's tasks only, so that it cannot use this node's rights on
+/// a third node.
+pub(super) async fn task_logs(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<LogsQuery>,
     peer: Option<Extension<FromPeer>>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let wanted = Wanted::of_tasks(&query)?;
+    let options = LogOptions::parse_for_tasks(&query)?;
     let (Snapshot { me, .. }, task) = api.task(&name).await?;
     if let Some(Extension(from)) = peer {
-        api.may_read(from, task.service).await?;
+        api.authorize_peer_logs(from, task.service).await?;
     } else if !headers.contains_key(FORWARDED) {
-        let collection = Collection::new(1);
-        let output = Output::new(api, me, task, wanted, collection.clone()).begun().await?;
-        return Ok(answer(collection.checked(output.frames())));
+        let group = ReaderGroup::new(1);
+        let output = LogReader::new(api, me, task, options, group.clone()).open_eagerly().await?;
+        return Ok(stream_response(group.fail_if_incomplete(output.frames())));
     }
     if task.task.node != Some(me) {
         return Err(ApiError::not_found("task", &name));
     }
-    let lines = api.own_lines(&task, wanted).await?;
+    let lines = api.local_log_lines(&task, options).await?;
     let frames = lines.map(move |line| match line {
-        Ok(line) => Ok(reader::render(&line, wanted)),
-        // The other node recognises an error by a response that breaks off.
+        Ok(line) => Ok(reader::render(&line, options)),
+        // Aborting the response signals the error to the peer.
         Err(reason) => Err(io::Error::other(reason)),
     });
-    Ok(answer(frames.boxed()))
+    Ok(stream_response(frames.boxed()))
 }
 
 /// Returns the last lines of a task on any node, from both of its streams.
-pub(super) async fn last_lines(api: Api, task: &str, lines: usize) -> Result<Frames, ApiError> {
+pub(super) async fn tail(api: Api, task: &str, lines: usize) -> Result<Frames, ApiError> {
     let query = LogQuery { tail: Some(lines), since: None, follow: false };
-    let wanted = Wanted { stdout: true, stderr: true, timestamps: false, details: false, query, until: None };
+    let options = LogOptions { stdout: true, stderr: true, timestamps: false, details: false, query, until: None };
     let (Snapshot { me, .. }, task) = api.task(task).await?;
-    Ok(Output::new(api, me, task, wanted, Collection::new(1)).begun().await?.frames())
+    Ok(LogReader::new(api, me, task, options, ReaderGroup::new(1)).open_eagerly().await?.frames())
 }
 
 impl Api {
     /// Checks that another node may read the output of a service's tasks: a worker may if it has or had one of them.
-    async fn may_read(&self, FromPeer(node, role): FromPeer, service: ServiceId) -> Result<(), ApiError> {
+    async fn authorize_peer_logs(&self, FromPeer(node, role): FromPeer, service: ServiceId) -> Result<(), ApiError> {
         if role == Role::Manager || self.backend.workers_read_all_logs() {
             return Ok(());
         }
-        let tasks = PickTasks::Of { services: vec![service.to_string()], nodes: Vec::new() };
-        let snapshot = self.backend.snapshot(Want { tasks, ..Want::default() }).await?;
+        let tasks = TaskSelector::Filtered { services: vec![service.to_string()], nodes: Vec::new() };
+        let snapshot = self.backend.snapshot(SnapshotQuery { tasks, ..SnapshotQuery::default() }).await?;
         if snapshot.tasks.iter().any(|task| task.service == service && task.task.node == Some(node)) {
             return Ok(());
         }
@@ -175,46 +175,53 @@ impl Api {
 }
 
 /// `GET /services/{id}/logs`.
-pub(super) async fn of_service(
+pub(super) async fn service_logs(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<LogsQuery>,
 ) -> Result<Response, ApiError> {
-    let wanted = Wanted::of_tasks(&query)?;
+    let options = LogOptions::parse_for_tasks(&query)?;
     let (_, service) = api.service(&name, false).await?;
-    let collection = Collection::new(BEGUN_AT_ONCE);
-    let mut search = Search { api, service: service.id, wanted, collection: collection.clone(), seen: BTreeSet::new() };
-    let first = stream::iter(search.outputs().await?);
-    if !wanted.query.follow {
-        return Ok(answer(collection.checked(first.flatten_unordered(BEGUN_AT_ONCE).boxed())));
+    let group = ReaderGroup::new(CONCURRENT_OPENS_MAX);
+    let mut poller = TaskPoller { api, service: service.id, options, group: group.clone(), seen: BTreeSet::new() };
+    let first = stream::iter(poller.poll().await?);
+    if !options.query.follow {
+        return Ok(stream_response(group.fail_if_incomplete(first.flatten_unordered(CONCURRENT_OPENS_MAX).boxed())));
     }
     // Tasks come and go while their service is followed. The complete output of later tasks is new, so `tail` does not
     // apply to them.
-    search.wanted.query.tail = None;
-    let later = stream::unfold(search, |mut search| async move {
-        tokio::time::sleep(SEARCH_EVERY).await;
-        match search.outputs().await {
-            Ok(outputs) => Some((outputs, search)),
+    poller.options.query.tail = None;
+    let later = stream::unfold(poller, |mut poller| async move {
+        tokio::time::sleep(TASK_POLL_INTERVAL).await;
+        match poller.poll().await {
+            Ok(outputs) => Some((outputs, poller)),
             Err(_) => None, // the service is gone, or this node has left the cluster
         }
     });
-    Ok(answer(collection.checked(first.chain(later.flat_map(stream::iter)).flatten_unordered(TASKS_MAX).boxed())))
+    Ok(stream_response(
+        group.fail_if_incomplete(first.chain(later.flat_map(stream::iter)).flatten_unordered(TASKS_MAX).boxed()),
+    ))
 }
 
 /// Answers `GET /containers/{id}/logs` for a container of this node. The output of a terminal is `raw`: it has no
 /// headers.
-pub(super) async fn of_container(api: &Api, task: TaskId, raw: bool, query: &LogsQuery) -> Result<Response, ApiError> {
-    let wanted = Wanted::parse(query)?;
-    let lines = api.backend.logs(task, wanted.query).await?;
-    let is_in_time = move |line: &LogLine| wanted.until.is_none_or(|until| line.time <= until);
+pub(super) async fn container_logs(
+    api: &Api,
+    task: TaskId,
+    raw: bool,
+    query: &LogsQuery,
+) -> Result<Response, ApiError> {
+    let options = LogOptions::parse(query)?;
+    let lines = api.backend.logs(task, options.query).await?;
+    let is_in_time = move |line: &LogLine| options.until.is_none_or(|until| line.time <= until);
     // Lines arrive in the order of their times, so the first line after `until` ends the output.
     let lines = lines.take_while(move |line| std::future::ready(line.as_ref().map_or(true, is_in_time)));
     let now = api.backend.now();
     let frames = lines.filter_map(move |line| {
         // Docker's log drivers can put attributes before each line. Here there are none, so only the separator remains.
-        let with_details = |bytes| reader::behind(if wanted.details { " " } else { "" }, bytes);
+        let with_details = |bytes| reader::prepend(if options.details { " " } else { "" }, bytes);
         let line = match line {
-            Ok(line) if !wanted.wants(line.stream) => None,
+            Ok(line) if !options.includes(line.stream) => None,
             Ok(line) => Some(LogLine { bytes: with_details(line.bytes), ..line }),
             Err(error) => {
                 let text = format!("shoal: failed to read the output: {error}\n");
@@ -222,10 +229,10 @@ pub(super) async fn of_container(api: &Api, task: TaskId, raw: bool, query: &Log
             }
         };
         let skipped = if raw { HEADER_BYTES } else { 0 };
-        std::future::ready(line.map(|line| Ok(reader::render(&line, wanted).slice(skipped..))))
+        std::future::ready(line.map(|line| Ok(reader::render(&line, options).slice(skipped..))))
     });
-    let left = wanted.until.map(|until| Duration::from_nanos(until.0.saturating_sub(api.backend.now().0)));
-    let output: Frames = match left.filter(|_| wanted.query.follow) {
+    let left = options.until.map(|until| Duration::from_nanos(until.0.saturating_sub(api.backend.now().0)));
+    let output: Frames = match left.filter(|_| options.query.follow) {
         Some(left) => frames.take_until(tokio::time::sleep(left)).boxed(),
         None => frames.boxed(),
     };
@@ -233,20 +240,20 @@ pub(super) async fn of_container(api: &Api, task: TaskId, raw: bool, query: &Log
 }
 
 /// Finds the tasks of a service whose output is not part of the response yet.
-struct Search {
+struct TaskPoller {
     api: Api,
     service: ServiceId,
-    wanted: Wanted,
-    collection: Arc<Collection>,
+    options: LogOptions,
+    group: Arc<ReaderGroup>,
     seen: BTreeSet<TaskId>,
 }
 
-impl Search {
+impl TaskPoller {
     /// Returns the output of the tasks that appeared since the last call.
-    async fn outputs(&mut self) -> Result<Vec<Frames>, ApiError> {
+    async fn poll(&mut self) -> Result<Vec<Frames>, ApiError> {
         let (_, service) = self.api.service(&self.service.to_string(), false).await?;
-        let pick = PickTasks::Of { services: vec![service.id.to_string()], nodes: Vec::new() };
-        let mut snapshot = self.api.backend.snapshot(Want { tasks: pick, ..Want::default() }).await?;
+        let pick = TaskSelector::Filtered { services: vec![service.id.to_string()], nodes: Vec::new() };
+        let mut snapshot = self.api.backend.snapshot(SnapshotQuery { tasks: pick, ..SnapshotQuery::default() }).await?;
         let listed: BTreeSet<TaskId> = snapshot.tasks.iter().map(|task| task.task.id).collect();
         self.seen.retain(|task| listed.contains(task));
         snapshot.tasks.retain(|task| task.task.node.is_some() && !self.seen.contains(&task.task.id));
@@ -255,12 +262,12 @@ impl Search {
         self.seen.extend(snapshot.tasks.iter().map(|task| task.task.id));
         let me = snapshot.me;
         let output =
-            |task: TaskView| Output::new(self.api.clone(), me, task, self.wanted, self.collection.clone()).frames();
+            |task: TaskView| LogReader::new(self.api.clone(), me, task, self.options, self.group.clone()).frames();
         Ok(snapshot.tasks.into_iter().map(output).collect())
     }
 }
 
-fn answer(output: Frames) -> Response {
+fn stream_response(output: Frames) -> Response {
     let headers = [(header::CONTENT_TYPE, frames::content_type(false))];
     (headers, Body::from_stream(output)).into_response()
 }
@@ -270,8 +277,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_read_and_passed_on() {
-        let wanted = Wanted {
+    fn options_are_encoded_for_a_peer() {
+        let options = LogOptions {
             stdout: true,
             stderr: false,
             timestamps: true,
@@ -279,6 +286,6 @@ mod tests {
             query: LogQuery { tail: Some(3), since: Some(WallTime(1_500_000_000)), follow: true },
             until: None,
         };
-        assert_eq!(wanted.to_query(), "follow=1&stdout=1&stderr=0&timestamps=1&details=0&since=1.500000000&tail=3");
+        assert_eq!(options.to_query(), "follow=1&stdout=1&stderr=0&timestamps=1&details=0&since=1.500000000&tail=3");
     }
 }

@@ -17,17 +17,17 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use shoal_protocol::TaskState;
 
-use self::docker_compat::Dashboards;
+use self::docker_compat::DockerMetrics;
 use self::tasks::TaskMetrics;
-use crate::snapshot::{NodeState, StatusReport, Want};
+use crate::snapshot::{NodeState, SnapshotQuery, StatusReport};
 use crate::system::info;
 use crate::{Api, ApiError};
 
 mod docker_compat;
 mod tasks;
 
-/// Time that a request waits for an engine or the disk. After that it gets the last values about containers.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for the container counts from the engine or the disk. After it, a scrape gets the previous values.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Count = Gauge<u64, AtomicU64>;
 
@@ -53,7 +53,7 @@ pub struct Metrics {
     quarantined: Count,
     quorum: Count,
     usage: TaskMetrics,
-    dashboards: Dashboards,
+    docker_compat: DockerMetrics,
 }
 
 impl Metrics {
@@ -96,9 +96,9 @@ impl Metrics {
         registry.register("shoal_quorum", "1 if a majority of the voters answers, else 0", quorum.clone());
         let usage = TaskMetrics::default();
         registry.register_collector(Box::new(usage.clone()));
-        let dashboards = Dashboards::register(&mut registry);
+        let docker_compat = DockerMetrics::register(&mut registry);
         let registry = Mutex::new(registry);
-        Self { registry, requests, latency, nodes, tasks, leases_held, quarantined, quorum, usage, dashboards }
+        Self { registry, requests, latency, nodes, tasks, leases_held, quarantined, quorum, usage, docker_compat }
     }
 
     pub fn count_request(&self, method: &Method, status: StatusCode, took: Duration) {
@@ -132,34 +132,37 @@ impl Metrics {
 }
 
 /// `GET /metrics`.
-pub(super) async fn show(State(api): State<Api>) -> Result<impl IntoResponse, ApiError> {
+pub(super) async fn scrape(State(api): State<Api>) -> Result<impl IntoResponse, ApiError> {
     // Outside a cluster there are no cluster metrics, but the daemon's own are still returned.
-    if let (Ok(status), Ok(snapshot)) =
-        (api.backend.status().await, api.backend.snapshot(Want { states: true, ..Want::default() }).await)
-    {
+    if let (Ok(status), Ok(snapshot)) = (
+        api.backend.status().await,
+        api.backend.snapshot(SnapshotQuery { states: true, ..SnapshotQuery::default() }).await,
+    ) {
         api.metrics.set_status(&status);
         for state in TaskState::ALL {
             let count = snapshot.states.get(&state).copied().unwrap_or(0);
             api.metrics.tasks.get_or_create(&StateLabels { state: state.name() }).set(count);
         }
-        let for_dashboards = tokio::time::timeout(PATIENCE, refresh_dashboards(&api, &status));
-        match tokio::join!(api.metrics.usage.refresh(&api, snapshot.me), for_dashboards).1 {
+        let docker_refresh = tokio::time::timeout(REFRESH_TIMEOUT, refresh_docker_metrics(&api, &status));
+        match tokio::join!(api.metrics.usage.refresh(&api, snapshot.me), docker_refresh).1 {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "failed to count containers; metrics show the last numbers"),
-            Err(_) => tracing::warn!(?PATIENCE, "counting containers takes too long; metrics show the last numbers"),
+            Err(_) => {
+                tracing::warn!(PATIENCE = ?REFRESH_TIMEOUT, "timed out counting containers; metrics show the last numbers")
+            }
         }
     }
     let text = api.metrics.encode().map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(([(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text))
 }
 
-async fn refresh_dashboards(api: &Api, status: &StatusReport) -> Result<(), ApiError> {
-    api.metrics.dashboards.set(&info::info(State(api.clone())).await.0, status);
+async fn refresh_docker_metrics(api: &Api, status: &StatusReport) -> Result<(), ApiError> {
+    api.metrics.docker_compat.set(&info::info(State(api.clone())).await.0, status);
     // An engine runs the checks itself, and has metrics of its own about them.
     if api.backend.engine().is_none() {
         let containers = api.backend.inventory().await?.containers(false).await?.into_iter();
         let totals = containers.filter_map(|container| Some((container.id, container.health?.totals)));
-        api.metrics.dashboards.count_checks(totals.collect());
+        api.metrics.docker_compat.count_checks(totals.collect());
     }
     Ok(())
 }

@@ -1,9 +1,9 @@
-//! Generates names such as `calm-herring-1a2b3c` for services and containers that were created without one.
+//! Generates names such as `calm-herring-…` for services and containers that were created without one.
 
 use shoal_protocol::ServiceId;
 
 /// Generates a name for a service or container whose user gave none.
-pub(crate) fn made_up(id: u128) -> String {
+pub(crate) fn generate(id: u128) -> String {
     const FIRST: [&str; 16] = [
         "amber", "brisk", "calm", "deep", "eager", "fleet", "gentle", "hidden", "icy", "jolly", "keen", "lively",
         "mossy", "nimble", "quiet", "silver",

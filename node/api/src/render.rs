@@ -12,23 +12,24 @@ mod network;
 mod node;
 mod secret_config;
 mod service;
-mod swarm;
+pub(crate) mod swarm;
 mod task;
 mod tls;
 mod volume;
 
-pub use self::secret_config::file;
-pub use container::{NEVER, container, container_networks, container_state, container_summary};
-pub use image::{image, image_history, image_summary};
-pub use network::{
-    ipv6_with_prefix, local_network, mac_address, network, network_fits, network_with_users, node_network, with_prefix,
+pub(crate) use self::secret_config::secret_or_config;
+pub(crate) use container::{ZERO_TIME, container, container_networks, container_state, container_summary};
+pub(crate) use image::{image, image_history, image_summary};
+pub(crate) use network::{
+    ipv6_with_prefix, local_network, mac_address, network, network_matches, network_with_endpoints, node_network,
+    with_prefix,
 };
-pub use node::{INCOMPATIBLE, node};
-pub use service::{Extras, service};
-pub use swarm::{info, info_with_engine, spec_of_swarm, swarm, version};
-pub use task::{task, tasks, words};
-pub use tls::tls_info;
-pub use volume::volume;
+pub(crate) use node::{INCOMPATIBLE, node};
+pub(crate) use service::{Extras, service};
+pub(crate) use swarm::{info, info_with_engine, swarm, version};
+pub(crate) use task::{message_and_error, task, tasks};
+pub(crate) use tls::tls_info;
+pub(crate) use volume::volume;
 
 /// Returns a long list as JSON. That is many short writes, which a `Vec` takes faster than the buffer of axum's `Json`.
 pub(crate) fn listing(list: &impl serde::Serialize) -> Result<Response, ApiError> {

@@ -8,6 +8,6 @@ pub(crate) mod frames;
 pub(crate) mod hijack;
 pub(crate) mod middleware;
 pub(crate) mod query;
-pub(crate) mod read_only;
+mod read_only;
 pub(crate) mod relay;
 pub(crate) mod unsupported;

@@ -9,13 +9,13 @@ use crate::Api;
 use crate::swarm::nodes;
 use crate::swarm::services::resolve_image;
 
-pub(crate) mod layers;
+mod layers;
 pub(crate) mod network_check;
 pub(crate) mod page;
-pub(crate) mod recovery;
+mod recovery;
 pub(crate) mod stats;
-pub(crate) mod status;
-pub(crate) mod upgrade;
+mod status;
+mod upgrade;
 pub(crate) mod volumes;
 
 /// Returns the routes that Docker's API does not have.
@@ -26,11 +26,11 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/page/log/{id}", get(page::show_log))
         .route("/shoal/status", get(status::status))
         .route("/shoal/networks/check", get(network_check::check))
-        .route("/shoal/stats", get(stats::of_tasks))
+        .route("/shoal/stats", get(stats::list))
         .route("/shoal/layers/{digest}", get(layers::layer))
         .route("/shoal/tagged", get(resolve_image::tagged))
         .route("/shoal/services/{name}/image", get(resolve_image::changed))
-        .route("/shoal/self/{what}", post(nodes::change_self))
+        .route("/shoal/self/{what}", post(nodes::drain_or_resume_peer))
         .route("/shoal/upgrade", get(upgrade::show).post(upgrade::finish))
         .route("/shoal/recover", post(recovery::recover))
         .route("/shoal/backup", post(recovery::backup))

@@ -1,5 +1,5 @@
-//! The data that a request needs from the replicated state. They are copied in one pass on the event loop and rendered
-//! elsewhere.
+//! Snapshots: the parts of the replicated state that a request needs, copied in one pass on the event loop and rendered
+//! outside it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -19,7 +19,7 @@ pub mod status;
 
 /// Selects the objects of one kind that a request needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Pick {
+pub enum Selector {
     /// Selects no object.
     #[default]
     None,
@@ -31,44 +31,44 @@ pub enum Pick {
 
 /// Selects the tasks that a request needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum PickTasks {
+pub enum TaskSelector {
     /// Selects no task.
     #[default]
     None,
     /// Selects the tasks of these services on these nodes; an empty list allows all.
-    Of {
-        /// Names as in [`Pick::Named`].
+    Filtered {
+        /// Names as in [`Selector::Named`].
         services: Vec<String>,
-        /// Names as in [`Pick::Named`].
+        /// Names as in [`Selector::Named`].
         nodes: Vec<String>,
     },
     /// Selects the tasks that a user may mean by a task ID or its prefix, `SERVICE.SLOT`, `SERVICE` or a container ID.
     Named(String),
-    /// Selects the most important tasks, at most this many: first wanted ones that do not run, then running ones, then
+    /// Selects the most important tasks, at most this many: first desired ones that do not run, then running ones, then
     /// failed ones.
-    Foremost(usize),
+    Top(usize),
 }
 
 /// The data that a request needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Want {
+pub struct SnapshotQuery {
     /// The nodes to copy.
-    pub nodes: Pick,
+    pub nodes: Selector,
     /// The services to copy. Those of the selected tasks are always included.
-    pub services: Pick,
+    pub services: Selector,
     /// True to count the tasks of the services.
     pub counts: bool,
     /// The tasks to copy.
-    pub tasks: PickTasks,
+    pub tasks: TaskSelector,
     /// True to count all tasks by state, and the running ones by node.
     pub states: bool,
-    /// The time of day, to find the services that lack tasks at that time.
-    pub lacking: Option<WallTime>,
+    /// The current time, to find under-replicated services; `None` skips them.
+    pub under_replicated_at: Option<WallTime>,
     /// The secrets, configs or networks to copy; `None` for no objects.
-    pub objects: Option<(Kind, Pick)>,
+    pub objects: Option<(Kind, Selector)>,
 }
 
-/// The data that were requested with a [`Want`].
+/// The data that were requested with a [`SnapshotQuery`].
 #[derive(Debug, Clone)]
 pub struct Snapshot {
     /// The ID of this node.
@@ -85,18 +85,18 @@ pub struct Snapshot {
     pub nodes: Vec<NodeView>,
     /// The requested services, by identifier.
     pub services: Vec<ServiceView>,
-    /// The requested tasks, by service and slot, newest first. Those of [`PickTasks::Foremost`] are first sorted by
+    /// The requested tasks, by service and slot, newest first. Those of [`TaskSelector::Top`] are first sorted by
     /// importance.
     pub tasks: Vec<TaskView>,
-    /// Number of tasks that [`PickTasks::Foremost`] left out because of its limit.
-    pub tasks_left_out: usize,
+    /// Number of tasks that [`TaskSelector::Top`] left out because of its limit.
+    pub tasks_omitted: usize,
     /// Number of tasks in each state; empty unless requested.
     pub states: BTreeMap<TaskState, u64>,
     /// Number of running tasks on each node; empty unless requested.
     pub running: BTreeMap<NodeId, u64>,
-    /// The services that lack tasks; empty unless requested.
-    pub lacking: Vec<LackingService>,
-    /// Notes about data that a user has to look after; requested together with `lacking`.
+    /// The under-replicated services; empty unless requested.
+    pub under_replicated: Vec<UnderReplicatedService>,
+    /// Notes about volumes that need the user's attention; requested together with `under_replicated`.
     pub notes: Vec<String>,
     /// The requested secrets, configs or networks, by identifier.
     pub objects: Vec<ObjectView>,
@@ -174,7 +174,7 @@ pub struct ServiceView {
     /// The progress of the latest update; `None` if there was none.
     pub progress: Option<Progress>,
     /// The numbers of the service's tasks; zero unless requested.
-    pub counts: Counts,
+    pub counts: TaskCounts,
 }
 
 /// A secret, config or network, as a request sees it.
@@ -198,12 +198,12 @@ impl ObjectView {
 
 /// The numbers of a service's tasks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counts {
-    /// Number of wanted tasks that run.
+pub struct TaskCounts {
+    /// Number of desired tasks that run.
     pub running: u64,
-    /// Number of wanted tasks.
+    /// Number of desired tasks.
     pub desired: u64,
-    /// For a job, the completed parts of its present run; for other services, the tasks that ended without an error.
+    /// For a job, the completed parts of its current run; for other services, the tasks that ended without an error.
     pub completed: u64,
 }
 
@@ -243,7 +243,7 @@ impl TaskView {
         self.task.desired
     }
 
-    /// Returns when the task reached its present state.
+    /// Returns when the task reached its current state.
     pub fn since(&self) -> WallTime {
         self.report.as_ref().map_or(self.task.created, |report| report.since)
     }
@@ -317,7 +317,7 @@ pub struct StatusReport {
     /// Features that this node's setup lacks, which is no fault.
     pub notes: Vec<String>,
     /// Services that lack tasks. These are problems of their users, not of the cluster.
-    pub services: Vec<LackingService>,
+    pub services: Vec<UnderReplicatedService>,
     /// Number of records that this node cannot read.
     #[serde(skip)]
     pub quarantined: u64,
@@ -326,7 +326,7 @@ pub struct StatusReport {
 /// A service that has fewer running tasks than it should.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct LackingService {
+pub struct UnderReplicatedService {
     /// Identifies the service in the cluster.
     #[serde(rename = "ID")]
     pub id: ServiceId,
@@ -348,7 +348,7 @@ pub struct LeaseReport {
     pub lease: String,
     /// The holder's node ID; empty if this node knows of no holder.
     pub holder: String,
-    /// The epoch of the present or last term; 0 if the lease was never held.
+    /// The epoch of the current or last term; 0 if the lease was never held.
     pub epoch: u64,
     /// Milliseconds until the lease expires unless it is renewed; 0 if only the holder knows.
     #[serde(rename = "ExpiresInMs")]
@@ -368,11 +368,11 @@ pub struct NodeReport {
     pub state: NodeState,
     /// Hexadecimal digest of the node's replicated state, as it last reported; empty if it never did.
     pub digest: String,
-    /// The answering node's link to the node; `None` if there is none, as for the answering node itself.
+    /// The answering node's link to the node; `None` if there is none, as for the responseing node itself.
     pub link: Option<LinkReport>,
 }
 
-/// The connection between the answering node and another one.
+/// The connection between the responseing node and another one.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct LinkReport {
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn the_state_is_what_is_true_as_far_as_anyone_knows() {
+    fn the_effective_state_combines_desired_reported_and_node_state() {
         for (name, node, desired, last_seen, reported, down, want) in [
             ("no node fits", None, Running, None, None, false, Pending),
             ("given up without a node", None, Shutdown, None, None, false, Shutdown),
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn names_beat_beginnings_of_identifiers() {
+    fn names_take_precedence_over_id_prefixes() {
         let all = [(ServiceId(1), "web"), (ServiceId(2), "00"), (ServiceId(3), "web")];
         let parse = |text: &str| text.parse().ok();
         assert_eq!(find("00", &all, parse("00")), [ServiceId(2)]);

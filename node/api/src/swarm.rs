@@ -8,13 +8,13 @@ use shoal_protocol::{Kind, Level};
 use crate::{Api, ApiError};
 
 pub(crate) mod cluster;
-pub(crate) mod lookup;
-pub(crate) mod networks;
+mod lookup;
+mod networks;
 pub(crate) mod nodes;
-pub(crate) mod read_your_writes;
-pub(crate) mod secrets_configs;
+mod read_your_writes;
+mod secrets_configs;
 pub(crate) mod services;
-pub(crate) mod tasks;
+mod tasks;
 
 /// Returns the routes of the cluster and its objects.
 pub(super) fn routes() -> Router<Api> {

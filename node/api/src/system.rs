@@ -1,4 +1,4 @@
-//! The calls about the daemon itself, and about the health of its cluster.
+//! The system routes: ping, version, info, events and metrics.
 
 use axum::Router;
 use axum::routing::get;
@@ -13,6 +13,6 @@ pub(super) fn routes() -> Router<Api> {
         .route("/_ping", get(info::ping))
         .route("/version", get(info::version))
         .route("/info", get(info::info))
-        .route("/events", get(events::show))
-        .route("/metrics", get(metrics::show))
+        .route("/events", get(events::subscribe))
+        .route("/metrics", get(metrics::scrape))
 }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use async_trait::async_trait;
@@ -16,11 +16,13 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 use shoal_containers::docker::network::engine_names;
 use shoal_containers::driver::exec::{Launched, Program};
 use shoal_containers::driver::inventory::Inventory;
+use shoal_containers::driver::keeper::Keeper;
 use shoal_containers::driver::volumes::Volumes;
 use shoal_containers::driver::{DriverError, ImageInfo, LogLine, LogQuery, LogStream, Processes, RemovedImage};
 use shoal_containers::moves::Moves;
@@ -50,12 +52,12 @@ use crate::backend::{
     Founding, Joining, LocalBackend, LogLines, LogsBackend, ProxyBackend, Reserved, Rotation, ShoalBackend,
     SnapshotBackend, SwarmBackend, SystemBackend,
 };
-use crate::listen::Socket;
+use crate::listen::UnixSocket;
 use crate::server::frames;
 use crate::snapshot::NodeState;
 use crate::snapshot::source::Source;
 use crate::snapshot::status::{LeaseFacts, NodeFacts, StatusFacts};
-use crate::{ApiError, Engine, Hub, Metrics, Snapshot, StatusReport, Want, router};
+use crate::{ApiError, Engine, Hub, Metrics, Snapshot, SnapshotQuery, StatusReport, router};
 
 mod docker_proxy;
 mod events;
@@ -72,31 +74,31 @@ const NOW: WallTime = WallTime(1_795_398_720_000_000_000);
 const SPEC: &str = r#"{"Name":"web","Labels":{"tier":"front"},"TaskTemplate":{"ContainerSpec":{"Image":"lab/web:1","Init":false}},"Mode":{"Replicated":{"Replicas":3}},"EndpointSpec":{"Mode":"vip","Ports":[{"Protocol":"tcp","TargetPort":80,"PublishedPort":8080,"PublishMode":"ingress"}]}}"#;
 
 /// A node whose replicated state the tests fill.
-struct Fake {
+struct FakeBackend {
     store: Mutex<Store>,
     role: Role,
     in_cluster: bool,
-    other_is: NodeState,
+    other_state: NodeState,
     writes: Mutex<Vec<Write>>,
     /// The key that unlocks this node; `None` if it is not locked.
     lock: Option<UnlockKey>,
     /// What this node waits for, if anything.
-    missing: Option<String>,
+    waiting_for: Option<String>,
     /// The parameters of the clusters that were created.
-    made: Mutex<Vec<Founding>>,
+    initialized: Mutex<Vec<Founding>>,
     /// The parameters with which clusters were joined.
     joined: Mutex<Vec<Joining>>,
     /// The backups that were restored: number of records, availability, and whether it was forced.
     restored: Mutex<Vec<(usize, Availability, bool)>>,
     rotations: Mutex<Vec<Rotation>>,
-    refusal: Mutex<Option<WriteError>>,
+    write_error: Mutex<Option<WriteError>>,
     loaded: Mutex<Vec<Vec<u8>>>,
     /// The tasks whose output was read.
-    read: Mutex<Vec<TaskId>>,
+    logs_read: Mutex<Vec<TaskId>>,
     /// The other node's responses to requests for output; the last one is repeated.
-    answers: Mutex<VecDeque<Result<Body, ApiError>>>,
+    peer_responses: Mutex<VecDeque<Result<Body, ApiError>>>,
     /// The requests that the other node received.
-    asked: Mutex<Vec<String>>,
+    peer_requests: Mutex<Vec<String>>,
     engine: Option<Arc<Engine>>,
     inventory: Option<Arc<dyn Inventory>>,
     events: Arc<Hub>,
@@ -185,7 +187,7 @@ fn slot(store: &mut Store, service: ServiceId, number: u32, node: Option<NodeId>
     }
 }
 
-impl Fake {
+impl FakeBackend {
     fn new() -> Self {
         let mut store = Store::new();
         let root = "-----BEGIN CERTIFICATE-----\n".to_owned();
@@ -202,19 +204,19 @@ impl Fake {
             store: Mutex::new(store),
             role: Role::Manager,
             in_cluster: true,
-            other_is: NodeState::Ready,
+            other_state: NodeState::Ready,
             writes: Mutex::default(),
             rotations: Mutex::default(),
             lock: None,
-            missing: None,
-            made: Mutex::default(),
+            waiting_for: None,
+            initialized: Mutex::default(),
             joined: Mutex::default(),
             restored: Mutex::default(),
-            refusal: Mutex::default(),
+            write_error: Mutex::default(),
             loaded: Mutex::default(),
-            read: Mutex::default(),
-            answers: Mutex::default(),
-            asked: Mutex::default(),
+            logs_read: Mutex::default(),
+            peer_responses: Mutex::default(),
+            peer_requests: Mutex::default(),
             engine: None,
             inventory: None,
             events: Arc::default(),
@@ -223,7 +225,7 @@ impl Fake {
     }
 
     fn state(&self, node: NodeId) -> NodeState {
-        if node == OTHER { self.other_is } else { NodeState::Ready }
+        if node == OTHER { self.other_state } else { NodeState::Ready }
     }
 }
 
@@ -231,7 +233,7 @@ fn line(text: &str, stream: LogStream) -> Result<LogLine, DriverError> {
     Ok(LogLine { stream, time: WallTime(0), bytes: Bytes::copy_from_slice(text.as_bytes()) })
 }
 
-impl SystemBackend for Fake {
+impl SystemBackend for FakeBackend {
     fn node_status(&self) -> NodeStatus {
         status_of("n1")
     }
@@ -241,7 +243,7 @@ impl SystemBackend for Fake {
     }
 
     fn waiting_for(&self) -> Option<String> {
-        self.missing.clone()
+        self.waiting_for.clone()
     }
 
     fn events(&self) -> Arc<Hub> {
@@ -254,12 +256,12 @@ impl SystemBackend for Fake {
 }
 
 #[async_trait]
-impl SnapshotBackend for Fake {
-    async fn snapshot(&self, want: Want) -> Result<Snapshot, ApiError> {
-        if !self.in_cluster && self.made.lock().unwrap().is_empty() {
+impl SnapshotBackend for FakeBackend {
+    async fn snapshot(&self, want: SnapshotQuery) -> Result<Snapshot, ApiError> {
+        if !self.in_cluster && self.initialized.lock().is_empty() {
             return Err(ApiError::not_in_cluster());
         }
-        let store = self.store.lock().unwrap();
+        let store = self.store.lock();
         let state = |node| self.state(node);
         Ok(Source { store: &store, me: ME, role: self.role, leader: Some(ME), rotating: false, state: &state }
             .snapshot(&want))
@@ -281,7 +283,7 @@ impl SnapshotBackend for Fake {
             nodes: nodes.to_vec(),
             level: Level::OWN,
             quarantined: 0,
-            troubles: Vec::new(),
+            failures: Vec::new(),
             notes: Vec::new(),
             certificate: Validity { expires: WallTime(u64::MAX), lifetime: std::time::Duration::MAX },
             now: WallTime(0),
@@ -290,7 +292,7 @@ impl SnapshotBackend for Fake {
 }
 
 #[async_trait]
-impl ProxyBackend for Fake {
+impl ProxyBackend for FakeBackend {
     fn engine(&self) -> Option<Arc<Engine>> {
         self.engine.clone()
     }
@@ -298,12 +300,12 @@ impl ProxyBackend for Fake {
     async fn forward(&self, node: NodeId, request: Request) -> Result<Response, ApiError> {
         assert_eq!(node, OTHER);
         if request.uri().path().contains("/exec") {
-            self.asked.lock().unwrap().push(format!("{} {}", request.method(), request.uri().path()));
+            self.peer_requests.lock().push(format!("{} {}", request.method(), request.uri().path()));
             return Ok("{}".into_response());
         }
         if request.method() == Method::POST {
             let bytes = request.into_body().collect().await.unwrap().to_bytes();
-            self.loaded.lock().unwrap().push(bytes.to_vec());
+            self.loaded.lock().push(bytes.to_vec());
             return Ok("{\"stream\":\"Loaded image: lab/web:1\\n\"}\n".into_response());
         }
         if request.uri().path() == "/shoal/networks/check" {
@@ -314,20 +316,20 @@ impl ProxyBackend for Fake {
         }
         assert!(request.uri().path().ends_with("/logs"), "{}", request.uri());
         assert!(request.headers().contains_key("x-shoal-forwarded"));
-        self.asked.lock().unwrap().push(request.uri().query().unwrap_or_default().to_owned());
-        let far = Body::from(frames::frame(LogStream::Stdout, &[b"1970-01-01T00:00:00.000000000Z far \n"]));
-        let answer = self.answers.lock().unwrap().pop_front();
-        answer.unwrap_or(Ok(far)).map(IntoResponse::into_response)
+        self.peer_requests.lock().push(request.uri().query().unwrap_or_default().to_owned());
+        let remote = Body::from(frames::frame(LogStream::Stdout, &[b"1970-01-01T00:00:00.000000000Z far \n"]));
+        let response = self.peer_responses.lock().pop_front();
+        response.unwrap_or(Ok(remote)).map(IntoResponse::into_response)
     }
 }
 
 #[async_trait]
-impl SwarmBackend for Fake {
+impl SwarmBackend for FakeBackend {
     async fn write(&self, write: Write) -> Result<Written, WriteError> {
-        if let Some(error) = self.refusal.lock().unwrap().clone() {
+        if let Some(error) = self.write_error.lock().clone() {
             return Err(error);
         }
-        let mut store = self.store.lock().unwrap();
+        let mut store = self.store.lock();
         let mut warnings = Vec::new();
         let index = match &write {
             Write::CreateService { id, spec, .. } => {
@@ -350,7 +352,7 @@ impl SwarmBackend for Fake {
             }
             _ => 0,
         };
-        self.writes.lock().unwrap().push(write);
+        self.writes.lock().push(write);
         Ok(Written { index, warnings })
     }
 
@@ -361,17 +363,17 @@ impl SwarmBackend for Fake {
     }
 
     async fn secret_equals(&self, id: ObjectId, data: Zeroizing<Vec<u8>>) -> Result<bool, WriteError> {
-        let stored = self.store.lock().unwrap().object_with_data(Kind::Secret, id).unwrap().data;
+        let stored = self.store.lock().object_with_data(Kind::Secret, id).unwrap().data;
         Ok(stored == self.seal(id.into(), data).await?.data)
     }
 
-    async fn init(&self, founding: Founding) -> Result<(), ApiError> {
-        self.made.lock().unwrap().push(founding);
+    async fn init(&self, options: Founding) -> Result<(), ApiError> {
+        self.initialized.lock().push(options);
         Ok(())
     }
 
-    async fn join(&self, joining: Joining) -> Result<(), ApiError> {
-        self.joined.lock().unwrap().push(joining);
+    async fn join(&self, options: Joining) -> Result<(), ApiError> {
+        self.joined.lock().push(options);
         Ok(())
     }
 
@@ -387,7 +389,7 @@ impl SwarmBackend for Fake {
     }
 
     async fn unlock_key(&self) -> Result<Option<Zeroizing<String>>, ApiError> {
-        let is_on = self.store.lock().unwrap().cluster().unwrap().settings.auto_lock;
+        let is_on = self.store.lock().cluster().unwrap().settings.auto_lock;
         Ok(is_on.then(|| Zeroizing::new("SWMKEY-1-x".to_owned())))
     }
 
@@ -397,18 +399,18 @@ impl SwarmBackend for Fake {
 
     async fn rotate(&self, what: Rotation, version: u64) -> Result<Written, WriteError> {
         assert_eq!(version, 3);
-        self.rotations.lock().unwrap().push(what);
+        self.rotations.lock().push(what);
         Ok(Written { index: 4, warnings: Vec::new() })
     }
 }
 
 #[async_trait]
-impl LocalBackend for Fake {
+impl LocalBackend for FakeBackend {
     async fn inventory(&self) -> Result<Arc<dyn Inventory>, ApiError> {
         self.inventory.clone().ok_or_else(|| ApiError::unsupported("looking at containers"))
     }
 
-    async fn container_manager(&self) -> Result<Arc<dyn shoal_containers::driver::keeper::Keeper>, ApiError> {
+    async fn container_manager(&self) -> Result<Arc<dyn Keeper>, ApiError> {
         Err(ApiError::unsupported("keeping containers with this node's driver"))
     }
 
@@ -417,7 +419,7 @@ impl LocalBackend for Fake {
     }
 
     async fn stats(&self, task: TaskId) -> Result<ContainerStats, DriverError> {
-        Ok(local::stats::of_task(task))
+        Ok(local::stats::task_stats(task))
     }
 
     async fn processes(&self, _: TaskId, ps_args: &str) -> Result<Processes, DriverError> {
@@ -448,7 +450,7 @@ impl LocalBackend for Fake {
             return Err(DriverError::Full { path: "/data".into() });
         }
         archive.read_to_end(&mut bytes).await.map_err(|error| DriverError::Invalid(error.to_string()))?;
-        self.loaded.lock().unwrap().push(bytes);
+        self.loaded.lock().push(bytes);
         Ok(vec!["lab/web:1".to_owned()])
     }
 
@@ -469,8 +471,8 @@ impl LocalBackend for Fake {
     }
 
     async fn reserve_addresses(&self, networks: BTreeSet<ObjectId>) -> Result<Reserved, ApiError> {
-        let place = |network: ObjectId| {
-            let name = self.store.lock().unwrap().object(Kind::Network, network).unwrap().name.clone();
+        let attachment = |network: ObjectId| {
+            let name = self.store.lock().object(Kind::Network, network).unwrap().name.clone();
             let subnet = "10.0.1.0/24".parse().unwrap();
             let address = Ipv4Addr::new(10, 0, 1, 9);
             let gateway = Ipv4Addr::new(10, 0, 1, 1);
@@ -481,7 +483,7 @@ impl LocalBackend for Fake {
             )
         };
         let id = TaskId(self.reserved.fetch_add(1, Ordering::SeqCst).into());
-        Ok(Reserved { id, node: ME, places: networks.into_iter().map(place).collect() })
+        Ok(Reserved { id, node: ME, places: networks.into_iter().map(attachment).collect() })
     }
 
     async fn release_addresses(&self, _: TaskId) {
@@ -490,9 +492,9 @@ impl LocalBackend for Fake {
 }
 
 #[async_trait]
-impl LogsBackend for Fake {
+impl LogsBackend for FakeBackend {
     async fn logs(&self, task: TaskId, _: LogQuery) -> Result<LogLines, DriverError> {
-        self.read.lock().unwrap().push(task);
+        self.logs_read.lock().push(task);
         Ok(stream::iter([line("hello\n", LogStream::Stdout), line("oops\n", LogStream::Stderr)]).boxed())
     }
 
@@ -502,20 +504,20 @@ impl LogsBackend for Fake {
 }
 
 #[async_trait]
-impl ShoalBackend for Fake {
+impl ShoalBackend for FakeBackend {
     async fn recover(&self) -> Result<Vec<String>, ApiError> {
         Err(ApiError::invalid("a majority answers"))
     }
 
     async fn backup(&self) -> Result<Backup, ApiError> {
-        let store = self.store.lock().unwrap();
+        let store = self.store.lock();
         let records = store.keys().filter_map(|key| store.record(key)).collect();
         let key = ManagerKey::generate().unwrap();
         Ok(Backup { made: NOW, key, applied: Default::default(), records })
     }
 
     async fn restore(&self, backup: Backup, availability: Availability, force: bool) -> Result<(), ApiError> {
-        self.restored.lock().unwrap().push((backup.records.len(), availability, force));
+        self.restored.lock().push((backup.records.len(), availability, force));
         Ok(())
     }
 
@@ -539,31 +541,31 @@ impl ShoalBackend for Fake {
 
 /// A fake node with its API served on a socket, and a client for it.
 struct Server {
-    fake: Arc<Fake>,
+    fake: Arc<FakeBackend>,
     path: std::path::PathBuf,
     _dir: tempfile::TempDir,
 }
 
 impl Server {
-    fn start(fake: Fake) -> Self {
+    fn start(fake: FakeBackend) -> Self {
         Self::start_with(fake, Registry::default())
     }
 
-    fn start_with(fake: Fake, registry: Registry) -> Self {
+    fn start_with(fake: FakeBackend, registry: Registry) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("shoal.sock");
         let fake = Arc::new(fake);
         let router = router(fake.clone(), Arc::new(Metrics::new(registry)));
-        tokio::spawn(Socket::bind(&path, false).unwrap().serve(router, std::future::pending()));
+        tokio::spawn(UnixSocket::bind(&path, false).unwrap().serve(router, std::future::pending()));
         Self { fake, path, _dir: dir }
     }
 
     async fn send(&self, method: Method, path: &str, body: impl Into<Bytes>) -> (StatusCode, Bytes) {
-        let (parts, body) = self.send_whole(method, path, body).await;
+        let (parts, body) = self.send_for_parts(method, path, body).await;
         (parts.status, body)
     }
 
-    async fn send_whole(
+    async fn send_for_parts(
         &self,
         method: Method,
         path: &str,
@@ -574,7 +576,7 @@ impl Server {
     }
 
     /// Sends a request with registry credentials.
-    async fn send_as(&self, auth: &str, method: Method, path: &str, body: &'static str) -> (StatusCode, Bytes) {
+    async fn send_with_auth(&self, auth: &str, method: Method, path: &str, body: &'static str) -> (StatusCode, Bytes) {
         let request = Request::builder().method(method).uri(path).header("host", "x").header("X-Registry-Auth", auth);
         let (parts, body) = self.exchange(request.body(Body::from(body)).unwrap()).await;
         (parts.status, body)
@@ -594,7 +596,7 @@ impl Server {
         serde_json::from_slice(&body).unwrap()
     }
 
-    async fn refused(&self, method: Method, path: &str, body: impl Into<Bytes>) -> (u16, String) {
+    async fn expect_error(&self, method: Method, path: &str, body: impl Into<Bytes>) -> (u16, String) {
         let (status, body) = self.send(method, path, body).await;
         let message: Value = serde_json::from_slice(&body).unwrap();
         (status.as_u16(), message["message"].as_str().unwrap().to_owned())

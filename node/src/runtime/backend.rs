@@ -12,7 +12,8 @@ use shoal_api::snapshot::NodeState;
 use shoal_api::snapshot::source::Source;
 use shoal_api::snapshot::status::{LeaseFacts, LinkFacts, NodeFacts, StatusFacts};
 use shoal_api::{
-    ApiError, SystemBackend, SnapshotBackend, ProxyBackend, SwarmBackend, LocalBackend, LogsBackend, ShoalBackend, Engine, Founding, Hub, Joining, LogLines, Reserved, Rotation, Snapshot, StatusReport, Want,
+    ApiError, Engine, Founding, Hub, Joining, LocalBackend, LogLines, LogsBackend, ProxyBackend, Reserved, Rotation,
+    ShoalBackend, Snapshot, SnapshotBackend, SnapshotQuery, StatusReport, SwarmBackend, SystemBackend,
 };
 use shoal_containers::driver::exec::{Launched, Program};
 use shoal_containers::driver::inventory::Inventory;
@@ -133,7 +134,7 @@ pub(super) fn node_state(control: &Control, node: NodeId) -> NodeState {
     }
 }
 
-fn snapshot(control: &Control, want: &Want) -> Snapshot {
+fn snapshot(control: &Control, want: &SnapshotQuery) -> Snapshot {
     let state = |node| node_state(control, node);
     let source = Source {
         store: control.store(),
@@ -179,7 +180,7 @@ fn status(
             .collect(),
         level: store.level(),
         quarantined: store.quarantined().len(),
-        troubles: control.troubles().into_iter().chain(control.overdue_rotation(now.time)).chain(troubles).collect(),
+        failures: control.troubles().into_iter().chain(control.overdue_rotation(now.time)).chain(troubles).collect(),
         notes,
         certificate: Validity { expires, lifetime },
         now: now.wall,
@@ -210,7 +211,7 @@ impl SystemBackend for NodeBackend {
 
 #[async_trait]
 impl SnapshotBackend for NodeBackend {
-    async fn snapshot(&self, want: Want) -> Result<Snapshot, ApiError> {
+    async fn snapshot(&self, want: SnapshotQuery) -> Result<Snapshot, ApiError> {
         self.read_control(move |control, _| snapshot(control, &want)).await
     }
 
@@ -399,4 +400,3 @@ impl ShoalBackend for NodeBackend {
         found.map_err(|error| ApiError::unavailable(format!("failed to look which tasks answer: {error}")))
     }
 }
-

@@ -1,4 +1,4 @@
-//! Decides who answers a request: the cluster, or the Docker Engine behind this node. Pure.
+//! Routes a request to this daemon's handlers or to the Docker Engine, by an allowlist of paths. Pure.
 //!
 //! The engine gets only listed paths, and only if every parser reads them in the same way: an engine that takes
 //! `/containers/../swarm/init` for `/swarm/init` must not get that path.
@@ -10,7 +10,7 @@ use crate::ApiError;
 
 /// First segments of the paths that the engine answers. All other paths belong to the cluster, even if the engine knows
 /// them.
-const ENGINE: [&str; 12] = [
+const ENGINE_PREFIXES: [&str; 12] = [
     "auth",
     "build",
     "commit",
@@ -27,7 +27,7 @@ const ENGINE: [&str; 12] = [
 
 /// The part of the system that answers a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Owner {
+pub enum Target {
     /// This node answers, from the replicated state and its own status.
     Cluster,
     /// The Docker Engine answers.
@@ -36,25 +36,25 @@ pub enum Owner {
     Both,
 }
 
-/// Returns who answers a request; `path` has no version. Fails for an engine path that can be read in two ways.
-pub fn owner(method: &Method, path: &str) -> Result<Owner, ApiError> {
+/// Returns the target of a request; `path` has no version. Fails for an ambiguous engine path.
+pub fn target(method: &Method, path: &str) -> Result<Target, ApiError> {
     let rest = path.strip_prefix('/').unwrap_or_default();
     let first = rest.split('/').next().unwrap_or_default();
-    let known = [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::DELETE];
-    let owner = match first {
-        _ if !known.contains(method) => Owner::Cluster,
-        "networks" => Owner::Both,
-        first if ENGINE.contains(&first) => Owner::Engine,
-        _ => Owner::Cluster,
+    let methods = [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::DELETE];
+    let target = match first {
+        _ if !methods.contains(method) => Target::Cluster,
+        "networks" => Target::Both,
+        first if ENGINE_PREFIXES.contains(&first) => Target::Engine,
+        _ => Target::Cluster,
     };
-    if owner == Owner::Cluster {
-        return Ok(owner);
+    if target == Target::Cluster {
+        return Ok(target);
     }
     let plain = percent_decoded(rest).is_some_and(|decoded| {
         let parts = || decoded.split(|byte| matches!(byte, b'/' | b'\\'));
         parts().all(|part| !matches!(part, b"" | b"." | b"..")) && !decoded.iter().any(u8::is_ascii_control)
     });
-    if plain { Ok(owner) } else { Err(ApiError::invalid(format!("the path {path} is ambiguous"))) }
+    if plain { Ok(target) } else { Err(ApiError::invalid(format!("the path {path} is ambiguous"))) }
 }
 
 /// Decodes `%XX`; `None` if a per cent sign is not followed by two hexadecimal digits.
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_engine_gets_what_is_its_own() {
+    fn container_image_and_volume_paths_go_to_the_engine() {
         for path in [
             "/containers/json",
             "/containers/web.1.x/exec",
@@ -84,10 +84,10 @@ mod tests {
             "/containers/%252e%252e/json",
             "/containers/...",
         ] {
-            assert_eq!(owner(&Method::GET, path), Ok(Owner::Engine), "{path}");
+            assert_eq!(target(&Method::GET, path), Ok(Target::Engine), "{path}");
         }
-        assert_eq!(owner(&Method::GET, "/networks"), Ok(Owner::Both));
-        assert_eq!(owner(&Method::DELETE, "/networks/init"), Ok(Owner::Both));
+        assert_eq!(target(&Method::GET, "/networks"), Ok(Target::Both));
+        assert_eq!(target(&Method::DELETE, "/networks/init"), Ok(Target::Both));
     }
 
     #[test]
@@ -118,7 +118,7 @@ mod tests {
             "/containersx",
             "/Containers/json",
         ] {
-            assert_eq!(owner(&Method::POST, path), Ok(Owner::Cluster), "{path}");
+            assert_eq!(target(&Method::POST, path), Ok(Target::Cluster), "{path}");
         }
         for path in [
             "/containers/../swarm/init",
@@ -138,10 +138,10 @@ mod tests {
             "/containers/a%00/json",
             "/networks/../swarm/init",
         ] {
-            let refused = owner(&Method::POST, path).unwrap_err();
+            let refused = target(&Method::POST, path).unwrap_err();
             assert_eq!(refused.status.as_u16(), 400, "{path}");
         }
-        assert_eq!(owner(&Method::CONNECT, "/containers/json"), Ok(Owner::Cluster));
-        assert_eq!(owner(&Method::OPTIONS, "/containers/json"), Ok(Owner::Cluster));
+        assert_eq!(target(&Method::CONNECT, "/containers/json"), Ok(Target::Cluster));
+        assert_eq!(target(&Method::OPTIONS, "/containers/json"), Ok(Target::Cluster));
     }
 }

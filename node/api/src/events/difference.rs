@@ -1,4 +1,4 @@
-//! Derives events by comparing the earlier and the present state of an object. Pure.
+//! Derives events by comparing the earlier and the current state of an object. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -112,7 +112,7 @@ pub struct Container {
     pub id: String,
     /// The container's labels, image and name, for the event's attributes.
     pub attributes: Arc<BTreeMap<String, String>>,
-    /// The present stage of the container.
+    /// The current stage of the container.
     pub phase: Phase,
     /// Time at which the container reached this stage.
     pub since: WallTime,
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_are_made_start_and_die() {
+    fn container_phases_yield_create_start_and_die() {
         let container = |phase| Container {
             id: "c1".to_owned(),
             attributes: Arc::new([("name".to_owned(), "web.1.x".to_owned())].into()),

@@ -1,4 +1,4 @@
-//! The events of the Docker Engine behind this node, passed on line by line as the engine writes them.
+//! Streams the events of this node's Docker Engine line by line, and reconnects when the stream ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,14 +14,14 @@ use shoal_protocol::WallTime;
 use super::Engine;
 use crate::ApiError;
 
-/// Upper bound on the bytes of one event; if the engine sends more, it is asked again.
+/// Upper bound on the bytes of one event; a longer one causes a reconnect.
 const LINE_BYTES_MAX: usize = 1 << 20;
 /// Upper bound on the bytes of the engine's past events; the rest is left out. Docker remembers 256 events.
 const PAST_BYTES_MAX: usize = 8 << 20;
 /// Timeout for reading the engine's past events.
 const PAST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause before the engine is asked again after its stream ended.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// Delay before reconnecting after the engine's stream ended.
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// The source of an engine's events.
 #[derive(Clone)]
@@ -33,13 +33,13 @@ pub(super) struct EngineEvents {
 
 /// The timestamp of an event.
 #[derive(Deserialize)]
-struct Stamp {
+struct Timestamp {
     #[serde(rename = "timeNano", default)]
     time: u64,
 }
 
 fn time(line: &[u8]) -> WallTime {
-    WallTime(serde_json::from_slice::<Stamp>(line).map_or(0, |stamp| stamp.time))
+    WallTime(serde_json::from_slice::<Timestamp>(line).map_or(0, |stamp| stamp.time))
 }
 
 impl EngineEvents {
@@ -70,16 +70,15 @@ impl EngineEvents {
         Ok(past)
     }
 
-    /// Returns an endless stream of the events after `moment`. If the engine's stream ends, the engine is asked again
-    /// for later ones.
-    pub(super) async fn from(self, moment: WallTime) -> Result<BoxStream<'static, Bytes>, ApiError> {
+    /// Returns an endless stream of the events after `moment`. If the engine's stream ends, it reconnects and resumes.
+    pub(super) async fn follow(self, moment: WallTime) -> Result<BoxStream<'static, Bytes>, ApiError> {
         struct State {
-            behind: EngineEvents,
+            source: EngineEvents,
             lines: Option<BoxStream<'static, Bytes>>,
             last: WallTime,
         }
         let lines = Some(self.request_events(Some(after(moment)), None).await?);
-        let state = State { behind: self, lines, last: moment };
+        let state = State { source: self, lines, last: moment };
         let all = stream::unfold(state, |mut state| async move {
             loop {
                 match &mut state.lines {
@@ -91,8 +90,8 @@ impl EngineEvents {
                         None => state.lines = None,
                     },
                     None => {
-                        tokio::time::sleep(ASK_AGAIN).await;
-                        match state.behind.request_events(Some(after(state.last)), None).await {
+                        tokio::time::sleep(RECONNECT_DELAY).await;
+                        match state.source.request_events(Some(after(state.last)), None).await {
                             Ok(lines) => state.lines = Some(lines),
                             Err(error) => tracing::debug!(%error, "failed to read engine events; retrying"),
                         }

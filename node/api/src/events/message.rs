@@ -45,7 +45,7 @@ pub struct Event {
 
 impl Event {
     /// Returns the event as one line of JSON.
-    pub fn line(&self) -> String {
+    pub(crate) fn to_json_line(&self) -> String {
         let mut event = json!({
             "Type": self.kind,
             "Action": self.action,
@@ -72,7 +72,7 @@ impl Event {
     }
 
     /// Returns true if the event matches the filters. Source: Docker Engine, `daemon/events/filter.go`.
-    pub fn fits(&self, filters: &Filters) -> bool {
+    pub(crate) fn matches(&self, filters: &Filters) -> bool {
         let name = self.attributes.get("name").map_or("", String::as_str);
         filters.any("type", |kind| kind == self.kind)
             && filters.any("event", |action| action == self.action || self.action.split(':').next() == Some(action))
@@ -81,19 +81,19 @@ impl Event {
                 filters
                     .any(kind, |wanted| *kind == self.kind && (self.id.starts_with(wanted) || name.starts_with(wanted)))
             })
-            && filters.any("image", |wanted| self.concerns_image(wanted))
+            && filters.any("image", |wanted| self.matches_image(wanted))
             && filters.labels("label", &self.attributes)
     }
 
     /// Returns true for an event of this image, or of a container of it. A name without a tag means all tags.
-    fn concerns_image(&self, wanted: &str) -> bool {
+    fn matches_image(&self, wanted: &str) -> bool {
         let name = self.attributes.get(if self.kind == "image" { "name" } else { "image" });
-        name.into_iter().chain([&self.id]).any(|known| known == wanted || without_version(known) == wanted)
+        name.into_iter().chain([&self.id]).any(|candidate| candidate == wanted || repository_name(candidate) == wanted)
     }
 }
 
 /// Returns a reference to an image without its tag and digest.
-pub fn without_version(reference: &str) -> &str {
+pub fn repository_name(reference: &str) -> &str {
     let name = reference.split_once('@').map_or(reference, |(name, _)| name);
     name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name)
 }
@@ -132,13 +132,13 @@ mod tests {
                 Event { kind, action: "x", id: "abc".to_owned(), attributes, scope: Scope::Local, time: WallTime(0) };
             for (image, want) in [("r:5000/web:1", true), ("r:5000/web", true), ("r:5000/web:2", false), ("r", false)] {
                 let filters = Filters::parse(Some(&json!({"image": [image]}).to_string()), &FILTERS).unwrap();
-                assert_eq!(event.fits(&filters), want, "{kind} {image}");
+                assert_eq!(event.matches(&filters), want, "{kind} {image}");
             }
         }
     }
 
     #[test]
-    fn filters_are_dockers() {
+    fn filters_match_as_in_docker() {
         let event = Event {
             kind: "service",
             action: "update",
@@ -161,9 +161,9 @@ mod tests {
             (r#"{"label":["replicas.new=3"]}"#, true),
             (r#"{"label":["replicas.new=4"]}"#, false),
         ] {
-            assert_eq!(event.fits(&Filters::parse(Some(text), &FILTERS).unwrap()), want, "{text}");
+            assert_eq!(event.matches(&Filters::parse(Some(text), &FILTERS).unwrap()), want, "{text}");
         }
         let want = r#"{"Action":"update","Actor":{"Attributes":{"name":"web","replicas.new":"3"},"ID":"abc"},"Type":"service","scope":"swarm","time":1,"timeNano":1500000000}"#;
-        assert_eq!(event.line(), format!("{want}\n"));
+        assert_eq!(event.to_json_line(), format!("{want}\n"));
     }
 }

@@ -1,4 +1,4 @@
-//! A client's connection, and the detection that the client has closed it.
+//! A client's connection, with hangup detection.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -14,10 +14,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::server::caller::{Account, Caller};
+use crate::server::caller::{Caller, QuotaKey};
 
 /// Interval at which an idle client is checked for having closed its connection.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The operations of tokio's sockets that need only a shared reference.
 pub trait Stream: AsFd + Send + Sync + 'static {
@@ -58,18 +58,18 @@ macro_rules! stream {
 stream!(UnixStream);
 stream!(TcpStream);
 
-/// A connection that frees its place among the allowed ones when it closes.
+/// A connection that holds a permit of the connection limit until it closes.
 pub struct Connection<S> {
     stream: Arc<S>,
     /// The client, without the name in its certificate.
     pub(super) caller: Caller,
-    _place: Place<Account>,
+    _permit: Place<QuotaKey>,
 }
 
 impl<S: Stream> Connection<S> {
     /// Wraps an accepted connection.
-    pub(super) fn new(stream: S, caller: Caller, place: Place<Account>) -> Self {
-        Self { stream: Arc::new(stream), caller, _place: place }
+    pub(super) fn new(stream: S, caller: Caller, permit: Place<QuotaKey>) -> Self {
+        Self { stream: Arc::new(stream), caller, _permit: permit }
     }
 
     /// Returns a handle that detects when the client closes the connection.
@@ -156,14 +156,14 @@ pub enum Hangup {
 
 impl Hangup {
     /// Returns once the client has closed both directions, or this end is closed.
-    pub(crate) async fn gone(&self) {
+    pub(crate) async fn closed(&self) {
         match self {
             Self::Socket(socket) => {
                 while !is_closed(socket) {
-                    tokio::time::sleep(LOOK_EVERY).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             }
-            Self::Peer(gone) => gone.cancelled().await,
+            Self::Peer(token) => token.cancelled().await,
         }
     }
 }

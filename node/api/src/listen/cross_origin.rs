@@ -1,5 +1,5 @@
-//! Keeps web pages away from the API's plain TCP port, which a browser on this machine can reach for any page that it
-//! displays.
+//! Rejects cross-origin and DNS rebinding requests on the plain TCP port, which any web page in a local browser can
+//! reach.
 
 use std::net::IpAddr;
 
@@ -10,8 +10,8 @@ use axum::response::{IntoResponse, Response};
 
 use crate::ApiError;
 
-/// Passes a request on, unless a foreign web page may have sent it.
-pub(super) async fn refuse(request: Request, next: Next) -> Response {
+/// Forwards a request, unless a foreign web page may have sent it.
+pub(super) async fn reject(request: Request, next: Next) -> Response {
     match check(request.headers()) {
         Ok(()) => next.run(request).await,
         Err(reason) => ApiError::new(StatusCode::FORBIDDEN, reason).into_response(),
@@ -24,7 +24,7 @@ pub(super) async fn refuse(request: Request, next: Next) -> Response {
 fn check(headers: &HeaderMap) -> Result<(), &'static str> {
     let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let host = text(header::HOST).unwrap_or("localhost");
-    if !is_this_machine(host) {
+    if !is_localhost_or_ip(host) {
         return Err("without TLS the API answers to localhost and to IP addresses only, not to other names");
     }
     match text(header::ORIGIN) {
@@ -37,7 +37,7 @@ fn check(headers: &HeaderMap) -> Result<(), &'static str> {
 
 /// Returns true if the name in a `Host` header is `localhost` or an IP address: others can point any other name at this
 /// machine.
-fn is_this_machine(host: &str) -> bool {
+fn is_localhost_or_ip(host: &str) -> bool {
     let name = match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next().unwrap_or_default(),
         None => host.split(':').next().unwrap_or_default(),
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn web_pages_are_kept_out_and_clients_are_not() {
+    fn only_cross_origin_and_rebound_requests_are_rejected() {
         for (host, origin, want) in [
             (None, None, true),
             (Some("localhost:2375"), None, true),

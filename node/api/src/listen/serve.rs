@@ -1,7 +1,7 @@
-//! Speaks HTTP on client connections and closes those on which no request arrives.
+//! The HTTP/1 accept loop, with idle timeout, lingering close and graceful shutdown.
 //!
-//! Only the wait for a request's head is limited here. The gate limits how long a body may take, a response lasts as
-//! long as the client stays, and an upgraded connection belongs to the handler that took it over.
+//! Only the wait for a request's head is limited here. The middleware limits how long a body may take, a response lasts
+//! as long as the client stays, and an upgraded connection belongs to the handler that took it over.
 
 use std::pin::{Pin, pin};
 use std::time::Duration;
@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::connection::Hangup;
-use super::request_target::Lenient;
+use super::request_target::LenientStream;
 use crate::server::caller::Caller;
 use crate::server::relay::drain;
 
@@ -32,8 +32,8 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time in which a client may still send after the last response, as with nginx's `lingering_time`.
 const LINGER: Duration = Duration::from_secs(30);
 
-/// A connection whose client is known, and can be seen to go away.
-pub(super) trait Client: AsyncRead + AsyncWrite + Send + Unpin + 'static {
+/// A connection that identifies its caller and detects a hangup.
+pub(super) trait ClientConnection: AsyncRead + AsyncWrite + Send + Unpin + 'static {
     /// Returns a handle that detects when the client closes the connection.
     fn hangup(&self) -> Hangup;
     /// Returns the client.
@@ -50,9 +50,9 @@ fn http() -> http1::Builder {
 /// Serves the API until `shutdown` resolves and the requests in progress are answered.
 pub(super) async fn serve<L>(mut listener: L, router: Router, shutdown: impl Future<Output = ()> + Send)
 where
-    L: Listener<Io: Client>,
+    L: Listener<Io: ClientConnection>,
 {
-    let ending = CancellationToken::new();
+    let draining = CancellationToken::new();
     let connections = TaskTracker::new();
     let mut shutdown = pin!(shutdown);
     loop {
@@ -61,31 +61,31 @@ where
             (stream, _) = listener.accept() => stream,
         };
         let client = (stream.hangup(), Some(stream.caller()));
-        connections.spawn(talk(http(), stream, client, router.clone(), ending.clone()));
+        connections.spawn(serve_connection(http(), stream, client, router.clone(), draining.clone()));
     }
     drop(listener);
-    ending.cancel();
+    draining.cancel();
     connections.close();
     connections.wait().await;
 }
 
-/// Answers the requests of another node on one stream until it ends. `gone` tells that the node has dropped it.
+/// Serves the requests of another node on one stream until it ends. `closed` is cancelled when the peer drops it.
 pub async fn serve_stream(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    gone: CancellationToken,
+    closed: CancellationToken,
     router: Router,
 ) {
-    talk(http(), stream, (Hangup::Peer(gone), None), router, CancellationToken::new()).await;
+    serve_connection(http(), stream, (Hangup::Peer(closed), None), router, CancellationToken::new()).await;
 }
 
-/// Answers the requests of one connection until it ends. Once `ending` is cancelled, only the request in progress is
+/// Serves the requests of one connection until it ends. Once `draining` is cancelled, only the request in progress is
 /// answered.
-async fn talk<S>(
+async fn serve_connection<S>(
     http: http1::Builder,
     stream: S,
     (hangup, caller): (Hangup, Option<Caller>),
     router: Router,
-    ending: CancellationToken,
+    draining: CancellationToken,
 ) where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
@@ -97,8 +97,8 @@ async fn talk<S>(
         }
         router.call(request.map(Body::new))
     });
-    let mut connection = http.serve_connection(TokioIo::new(Lenient::new(stream)), service).with_upgrades();
-    let ended = match ending.run_until_cancelled(&mut connection).await {
+    let mut connection = http.serve_connection(TokioIo::new(LenientStream::new(stream)), service).with_upgrades();
+    let ended = match draining.run_until_cancelled(&mut connection).await {
         Some(ended) => ended,
         None => {
             Pin::new(&mut connection).graceful_shutdown();
@@ -108,9 +108,10 @@ async fn talk<S>(
     if let Err(error) = ended {
         tracing::debug!(%error, "API client connection failed");
     }
-    // A refusal may come before the end of the request. If its client cannot send the rest, it reports only that.
+    // An error response may precede the end of the request. Without lingering, the client would report only a write
+    // error.
     if let Some(parts) = connection.into_parts() {
-        ending.run_until_cancelled(linger(&mut parts.io.into_inner(), LINGER)).await;
+        draining.run_until_cancelled(linger(&mut parts.io.into_inner(), LINGER)).await;
     }
 }
 
@@ -125,7 +126,7 @@ pub(super) async fn linger(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), l
 #[cfg(test)]
 mod tests {
     use std::future::Future;
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
     use std::task::{Context, Poll};
     use std::time::Instant;
 
@@ -136,6 +137,7 @@ mod tests {
     use futures::{StreamExt, stream};
     use hyper::header::{self, HeaderName};
     use hyper::rt::{Sleep, Timer};
+    use parking_lot::Mutex;
     use tokio::io::{AsyncReadExt, DuplexStream, duplex};
     use tokio::sync::watch;
     use tokio::time::timeout;
@@ -157,7 +159,7 @@ mod tests {
     impl Future for Alarm {
         type Output = ();
         fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-            self.0.lock().unwrap().as_mut().poll(context)
+            self.0.lock().as_mut().poll(context)
         }
     }
 
@@ -180,7 +182,7 @@ mod tests {
     }
 
     /// A connection as its client sees it.
-    struct Line {
+    struct TestConnection {
         stream: DuplexStream,
         clock: Clock,
         ending: CancellationToken,
@@ -188,48 +190,54 @@ mod tests {
         next: watch::Sender<usize>,
     }
 
-    impl Line {
+    impl TestConnection {
         fn open() -> Self {
-            let (next, may) = watch::channel(0);
+            let (next, allowed) = watch::channel(0);
             let follow = move || {
-                let pieces = stream::iter(["one", "two", "end"].into_iter().enumerate()).then(move |(place, piece)| {
-                    let mut may = may.clone();
+                let chunks = stream::iter(["one", "two", "end"].into_iter().enumerate()).then(move |(index, chunk)| {
+                    let mut allowed = allowed.clone();
                     async move {
-                        may.wait_for(|said| *said > place).await.unwrap();
-                        std::io::Result::Ok(Bytes::from_static(piece.as_bytes()))
+                        allowed.wait_for(|released| *released > index).await.unwrap();
+                        std::io::Result::Ok(Bytes::from_static(chunk.as_bytes()))
                     }
                 });
-                std::future::ready(Body::from_stream(pieces))
+                std::future::ready(Body::from_stream(chunks))
             };
             let router = Router::new()
                 .route("/", get(|| async { "well" }))
                 .route("/follow", get(follow))
-                .route("/leave", post(leave_http));
-            let (stream, theirs) = duplex(4096);
+                .route("/leave", post(upgrade_and_echo));
+            let (stream, server_side) = duplex(4096);
             let clock = Clock(Arc::new(watch::channel(Instant::now()).0));
-            let ending = CancellationToken::new();
+            let draining = CancellationToken::new();
             let mut http = http();
             http.timer(clock.clone());
-            tokio::spawn(talk(http, theirs, (Hangup::Peer(CancellationToken::new()), None), router, ending.clone()));
-            Self { stream, clock, ending, next }
+            tokio::spawn(serve_connection(
+                http,
+                server_side,
+                (Hangup::Peer(CancellationToken::new()), None),
+                router,
+                draining.clone(),
+            ));
+            Self { stream, clock, ending: draining, next }
         }
 
-        async fn say(&mut self, bytes: &[u8]) {
+        async fn send(&mut self, bytes: &[u8]) {
             self.stream.write_all(bytes).await.unwrap();
         }
 
         /// Reads until the expected text has arrived.
-        async fn hear(&mut self, wanted: &str) {
+        async fn expect(&mut self, expected: &str) {
             let mut text = String::new();
-            while !text.ends_with(wanted) {
+            while !text.ends_with(expected) {
                 let byte = timeout(WAIT, self.stream.read_u8()).await;
-                let byte = byte.ok().and_then(Result::ok).unwrap_or_else(|| panic!("no '{wanted}' in: {text}"));
+                let byte = byte.ok().and_then(Result::ok).unwrap_or_else(|| panic!("no '{expected}' in: {text}"));
                 text.push(char::from(byte));
             }
         }
 
         /// Advances the clock after the server has processed everything that was sent.
-        async fn pass(&self, time: Duration) {
+        async fn advance(&self, time: Duration) {
             // All tasks share one thread, and a task that was woken runs before one that yields many times.
             for _ in 0..50 {
                 tokio::task::yield_now().await;
@@ -238,7 +246,7 @@ mod tests {
         }
 
         /// Waits for the end of the connection and checks that nothing more arrives.
-        async fn end(&mut self) {
+        async fn expect_eof(&mut self) {
             let mut rest = Vec::new();
             timeout(WAIT, self.stream.read_to_end(&mut rest)).await.expect("it goes on for ever").unwrap();
             assert!(rest.is_empty(), "{}", String::from_utf8_lossy(&rest));
@@ -246,7 +254,7 @@ mod tests {
     }
 
     /// Upgrades the connection and echoes everything that is sent on it.
-    async fn leave_http(mut request: axum::extract::Request) -> (StatusCode, [(HeaderName, &'static str); 2]) {
+    async fn upgrade_and_echo(mut request: axum::extract::Request) -> (StatusCode, [(HeaderName, &'static str); 2]) {
         let client = hyper::upgrade::on(&mut request);
         tokio::spawn(async move {
             let (mut from, mut to) = tokio::io::split(TokioIo::new(client.await.unwrap()));
@@ -258,81 +266,81 @@ mod tests {
     #[tokio::test]
     async fn an_incomplete_request_head_times_out() {
         for sent in [&b""[..], b"G", b"GET / HTTP/1.1\r\nhost:"] {
-            let mut line = Line::open();
-            line.say(sent).await;
-            line.pass(HEAD_TIMEOUT - Duration::from_secs(1)).await;
+            let mut connection = TestConnection::open();
+            connection.send(sent).await;
+            connection.advance(HEAD_TIMEOUT - Duration::from_secs(1)).await;
             // Another byte does not extend the timeout.
-            line.say(b"x").await;
-            line.pass(Duration::from_secs(1)).await;
-            line.end().await;
+            connection.send(b"x").await;
+            connection.advance(Duration::from_secs(1)).await;
+            connection.expect_eof().await;
         }
-        let mut line = Line::open();
-        line.say(&HEAD[..20]).await;
-        line.pass(HEAD_TIMEOUT - Duration::from_secs(1)).await;
-        line.say(&HEAD[20..]).await;
-        line.hear("well").await;
+        let mut connection = TestConnection::open();
+        connection.send(&HEAD[..20]).await;
+        connection.advance(HEAD_TIMEOUT - Duration::from_secs(1)).await;
+        connection.send(&HEAD[20..]).await;
+        connection.expect("well").await;
     }
 
     #[tokio::test]
-    async fn a_connection_is_kept_between_requests_and_then_given_up() {
-        let mut line = Line::open();
+    async fn an_idle_keep_alive_connection_times_out() {
+        let mut connection = TestConnection::open();
         for _ in 0..5 {
-            line.say(HEAD).await;
-            line.hear("well").await;
-            line.pass(HEAD_TIMEOUT - Duration::from_secs(1)).await;
+            connection.send(HEAD).await;
+            connection.expect("well").await;
+            connection.advance(HEAD_TIMEOUT - Duration::from_secs(1)).await;
         }
-        line.pass(Duration::from_secs(1)).await;
-        line.end().await;
+        connection.advance(Duration::from_secs(1)).await;
+        connection.expect_eof().await;
     }
 
     #[tokio::test]
     async fn a_client_can_send_all_of_a_request_that_was_refused_early() {
-        let mut line = Line::open();
-        line.say(b"PUT /nosuch HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n").await;
-        line.hear("404 Not Found").await;
-        line.hear("\r\n\r\n").await;
-        line.end().await;
-        line.say(&vec![0; 1_000_000]).await;
+        let mut connection = TestConnection::open();
+        connection.send(b"PUT /nosuch HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n").await;
+        connection.expect("404 Not Found").await;
+        connection.expect("\r\n\r\n").await;
+        connection.expect_eof().await;
+        connection.send(&vec![0; 1_000_000]).await;
     }
 
     #[tokio::test]
-    async fn requests_may_be_sent_before_their_turn() {
-        let mut line = Line::open();
-        line.say(&HEAD.repeat(3)).await;
+    async fn requests_may_be_pipelined() {
+        let mut connection = TestConnection::open();
+        connection.send(&HEAD.repeat(3)).await;
         for _ in 0..3 {
-            line.hear("well").await;
+            connection.expect("well").await;
         }
     }
 
     #[tokio::test]
-    async fn an_answer_and_what_is_no_http_any_more_take_as_long_as_they_want() {
-        let mut line = Line::open();
-        line.say(b"GET /follow HTTP/1.1\r\nhost: x\r\n\r\n").await;
-        for (said, piece) in [(1, "one"), (2, "two"), (3, "end\r\n0\r\n\r\n")] {
-            line.pass(LONG).await;
-            line.next.send_replace(said);
-            line.hear(piece).await;
+    async fn streaming_responses_and_upgraded_connections_do_not_time_out() {
+        let mut connection = TestConnection::open();
+        connection.send(b"GET /follow HTTP/1.1\r\nhost: x\r\n\r\n").await;
+        for (released, chunk) in [(1, "one"), (2, "two"), (3, "end\r\n0\r\n\r\n")] {
+            connection.advance(LONG).await;
+            connection.next.send_replace(released);
+            connection.expect(chunk).await;
         }
-        line.say(b"POST /leave HTTP/1.1\r\nhost: x\r\nconnection: Upgrade\r\nupgrade: tcp\r\n\r\n").await;
-        line.hear("\r\n\r\n").await;
-        line.pass(LONG).await;
-        line.ending.cancel();
-        line.say(b"still there").await;
-        line.hear("still there").await;
+        connection.send(b"POST /leave HTTP/1.1\r\nhost: x\r\nconnection: Upgrade\r\nupgrade: tcp\r\n\r\n").await;
+        connection.expect("\r\n\r\n").await;
+        connection.advance(LONG).await;
+        connection.ending.cancel();
+        connection.send(b"still there").await;
+        connection.expect("still there").await;
     }
 
     #[tokio::test]
     async fn a_closing_connection_still_sends_its_response() {
-        let mut idle = Line::open();
+        let mut idle = TestConnection::open();
         idle.ending.cancel();
-        idle.end().await;
-        let mut busy = Line::open();
-        busy.say(b"GET /follow HTTP/1.1\r\nhost: x\r\n\r\n").await;
+        idle.expect_eof().await;
+        let mut busy = TestConnection::open();
+        busy.send(b"GET /follow HTTP/1.1\r\nhost: x\r\n\r\n").await;
         busy.next.send_replace(1);
-        busy.hear("one").await;
+        busy.expect("one").await;
         busy.ending.cancel();
         busy.next.send_replace(3);
-        busy.hear("end\r\n0\r\n\r\n").await;
-        busy.end().await;
+        busy.expect("end\r\n0\r\n\r\n").await;
+        busy.expect_eof().await;
     }
 }

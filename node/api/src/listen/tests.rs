@@ -29,7 +29,7 @@ fn authority(name: &str) -> Issuer {
 }
 
 /// Issues a certificate; returns it and its key in PEM.
-fn issued(issuer: &Issuer, usage: ExtendedKeyUsagePurpose) -> (String, String) {
+fn issue(issuer: &Issuer, usage: ExtendedKeyUsagePurpose) -> (String, String) {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
     params.extended_key_usages = vec![usage];
@@ -38,16 +38,16 @@ fn issued(issuer: &Issuer, usage: ExtendedKeyUsagePurpose) -> (String, String) {
 }
 
 /// A TLS port that checks client certificates and answers `/`.
-struct Guarded {
+struct MutualTlsServer {
     authority: Issuer,
     address: std::net::SocketAddr,
     _directory: tempfile::TempDir,
 }
 
-async fn guarded() -> Guarded {
+async fn mutual_tls_server() -> MutualTlsServer {
     let authority = authority("ours");
     let directory = tempfile::tempdir().unwrap();
-    let (cert, key) = issued(&authority, ExtendedKeyUsagePurpose::ServerAuth);
+    let (cert, key) = issue(&authority, ExtendedKeyUsagePurpose::ServerAuth);
     let file = |name: &str, text: &str| {
         let path = directory.path().join(name);
         fs::write(&path, text).unwrap();
@@ -61,12 +61,12 @@ async fn guarded() -> Guarded {
     let address = socket.local_addr().unwrap();
     let router = Router::new().route("/", get(|| async { "well" }));
     tokio::spawn(socket.serve(router, std::future::pending()));
-    Guarded { authority, address, _directory: directory }
+    MutualTlsServer { authority, address, _directory: directory }
 }
 
-impl Guarded {
-    /// Sends a request with a certificate of `issuer`, or without one, and returns the answer.
-    async fn ask(&self, issuer: Option<&Issuer>) -> io::Result<String> {
+impl MutualTlsServer {
+    /// Sends a request with a certificate of `issuer`, or without one, and returns the response.
+    async fn request(&self, issuer: Option<&Issuer>) -> io::Result<String> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.authority.pem().as_bytes()).unwrap()).unwrap();
@@ -74,7 +74,7 @@ impl Guarded {
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots);
-        let config = match issuer.map(|issuer| issued(issuer, ExtendedKeyUsagePurpose::ClientAuth)) {
+        let config = match issuer.map(|issuer| issue(issuer, ExtendedKeyUsagePurpose::ClientAuth)) {
             None => config.with_no_client_auth(),
             Some((cert, key)) => {
                 let chain = vec![CertificateDer::from_pem_slice(cert.as_bytes()).unwrap()];
@@ -83,36 +83,36 @@ impl Guarded {
         };
         let stream = TcpStream::connect(self.address).await?;
         let name = ServerName::try_from("localhost").unwrap();
-        talk(TlsConnector::from(Arc::new(config)).connect(name, stream).await?).await
+        get_root(TlsConnector::from(Arc::new(config)).connect(name, stream).await?).await
     }
 }
 
-async fn talk(stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<String> {
-    talk_about("/", stream).await
+async fn get_root(stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<String> {
+    get_path("/", stream).await
 }
 
-async fn talk_about(path: &str, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<String> {
+async fn get_path(path: &str, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<String> {
     stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").as_bytes()).await?;
-    let mut answer = String::new();
-    tokio::time::timeout(WAIT, stream.read_to_string(&mut answer)).await??;
-    Ok(answer)
+    let mut response = String::new();
+    tokio::time::timeout(WAIT, stream.read_to_string(&mut response)).await??;
+    Ok(response)
 }
 
 #[tokio::test]
 async fn clients_need_a_certificate_of_the_right_authority() {
-    let guarded = guarded().await;
-    let answer = guarded.ask(Some(&guarded.authority)).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200 ") && answer.ends_with("well"), "{answer}");
-    let none = guarded.ask(None).await.unwrap_err().to_string();
+    let server = mutual_tls_server().await;
+    let response = server.request(Some(&server.authority)).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200 ") && response.ends_with("well"), "{response}");
+    let none = server.request(None).await.unwrap_err().to_string();
     assert!(none.contains("CertificateRequired"), "{none}");
-    let other = guarded.ask(Some(&authority("theirs"))).await.unwrap_err().to_string();
+    let other = server.request(Some(&authority("theirs"))).await.unwrap_err().to_string();
     assert!(other.contains("UnknownCA"), "{other}");
-    let plain = talk(TcpStream::connect(guarded.address).await.unwrap()).await.unwrap();
+    let plain = get_root(TcpStream::connect(server.address).await.unwrap()).await.unwrap();
     assert!(plain.starts_with("HTTP/1.0 400 ") && plain.contains("to an HTTPS server"), "{plain}");
 }
 
 /// Connects from another address than other clients of these tests do.
-async fn connect_as_another(to: std::net::SocketAddr) -> TcpStream {
+async fn connect_from_other_address(to: std::net::SocketAddr) -> TcpStream {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 9], 0).into()).unwrap();
     socket.connect(to).await.unwrap()
@@ -128,23 +128,23 @@ async fn a_client_with_all_the_connections_it_can_have_leaves_room_for_another()
     let address = socket.local_addr().unwrap();
     tokio::spawn(socket.serve(Router::new().route("/", get(|| async { "well" })), std::future::pending()));
     let mut held = Vec::new();
-    for _ in 0..CONNECTIONS.total {
+    for _ in 0..CONNECTION_LIMITS.total {
         held.push(TcpStream::connect(address).await.unwrap());
         tokio::task::yield_now().await;
     }
-    let of_greedy = talk(TcpStream::connect(address).await.unwrap()).await;
-    assert_eq!(of_greedy.unwrap_or_default(), "", "the client has more than its share");
-    assert!(talk(connect_as_another(address).await).await.unwrap().ends_with("well"));
+    let over_limit = get_root(TcpStream::connect(address).await.unwrap()).await;
+    assert_eq!(over_limit.unwrap_or_default(), "", "the client has more than its share");
+    assert!(get_root(connect_from_other_address(address).await).await.unwrap().ends_with("well"));
 }
 
 #[tokio::test]
 async fn a_client_with_many_requests_for_metrics_leaves_room_for_another() {
     let socket = TcpSocket::bind_for_metrics((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
     let address = socket.local_addr().unwrap();
-    let (began, mut stalled) = tokio::sync::mpsc::unbounded_channel();
+    let (started, mut stalled) = tokio::sync::mpsc::unbounded_channel();
     let metrics = move |uri: axum::http::Uri| async move {
         if uri.query().is_some() {
-            began.send(()).unwrap();
+            started.send(()).unwrap();
             std::future::pending::<()>().await;
         }
         "well"
@@ -157,49 +157,49 @@ async fn a_client_with_many_requests_for_metrics_leaves_room_for_another() {
         held.push(stream);
     }
     stalled.recv().await.unwrap();
-    assert!(talk_about("/metrics", connect_as_another(address).await).await.unwrap().ends_with("well"));
+    assert!(get_path("/metrics", connect_from_other_address(address).await).await.unwrap().ends_with("well"));
 }
 
 #[tokio::test]
 async fn silent_callers_keep_nobody_out() {
-    let guarded = guarded().await;
+    let server = mutual_tls_server().await;
     let mut silent = Vec::new();
     let deadline = Instant::now() + WAIT;
     // Open connections until one is closed at once: then the limit on handshakes of one client is reached.
     let mut closed = 0;
     while closed == 0 {
         assert!(Instant::now() < deadline, "nobody is turned away");
-        let mut stream = TcpStream::connect(guarded.address).await.unwrap();
+        let mut stream = TcpStream::connect(server.address).await.unwrap();
         let ended = tokio::time::timeout(Duration::from_millis(50), stream.read(&mut [0])).await;
         closed += usize::from(ended.is_ok());
         silent.push(stream);
     }
     assert!(silent.len() > 16, "{} silent callers are too many already", silent.len());
-    // The places become free when these clients disconnect, not only when their handshakes time out.
-    let begun = Instant::now();
+    // The permits are released when these clients disconnect, not only when their handshakes time out.
+    let started = Instant::now();
     drop(silent);
-    let mut answer = guarded.ask(Some(&guarded.authority)).await;
-    while answer.is_err() {
-        assert!(Instant::now() < deadline, "{answer:?}");
-        answer = guarded.ask(Some(&guarded.authority)).await;
+    let mut response = server.request(Some(&server.authority)).await;
+    while response.is_err() {
+        assert!(Instant::now() < deadline, "{response:?}");
+        response = server.request(Some(&server.authority)).await;
     }
-    assert!(begun.elapsed() < Duration::from_secs(8), "{:?}", begun.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(8), "{:?}", started.elapsed());
 }
 
 #[tokio::test]
-async fn a_port_without_a_check_is_for_this_machine_alone() {
+async fn an_unauthenticated_port_must_be_on_loopback() {
     let endpoint = |host: &str| TcpEndpoint { host: host.to_owned(), port: Some(0) };
     for host in ["127.0.0.1", "localhost", "127.9.9.9"] {
         TcpSocket::bind(&endpoint(host), None, false).await.unwrap();
     }
     for host in ["0.0.0.0", "192.0.2.1", "::"] {
         let error = TcpSocket::bind(&endpoint(host), None, false).await.err().unwrap();
-        assert!(matches!(error, ListenError::Open { .. }), "{host}: {error}");
+        assert!(matches!(error, ListenError::Unauthenticated { .. }), "{host}: {error}");
         assert!(error.to_string().contains("use --tlsverify with --tlscacert, --tlscert and --tlskey"), "{error}");
     }
     let authority = authority("ours");
     let directory = tempfile::tempdir().unwrap();
-    let (cert, key) = issued(&authority, ExtendedKeyUsagePurpose::ServerAuth);
+    let (cert, key) = issue(&authority, ExtendedKeyUsagePurpose::ServerAuth);
     let files = ["cert", "key"].map(|name| directory.path().join(name));
     fs::write(&files[0], cert).unwrap();
     fs::write(&files[1], key).unwrap();
@@ -212,22 +212,22 @@ async fn a_port_without_a_check_is_for_this_machine_alone() {
 }
 
 #[tokio::test]
-async fn web_pages_reach_nothing() {
+async fn a_foreign_host_header_is_rejected() {
     let socket =
         TcpSocket::bind(&TcpEndpoint { host: "127.0.0.1".to_owned(), port: Some(0) }, None, false).await.unwrap();
     let address = socket.local_addr().unwrap();
     tokio::spawn(socket.serve(Router::new().route("/", get(|| async { "well" })), std::future::pending()));
-    assert!(talk(TcpStream::connect(address).await.unwrap()).await.unwrap().ends_with("well"));
+    assert!(get_root(TcpStream::connect(address).await.unwrap()).await.unwrap().ends_with("well"));
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request = b"GET / HTTP/1.1\r\nhost: evil.example\r\nconnection: close\r\n\r\n";
     stream.write_all(request).await.unwrap();
-    let mut answer = String::new();
-    tokio::time::timeout(WAIT, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
-    assert!(answer.starts_with("HTTP/1.1 403 ") && answer.contains("not to other names"), "{answer}");
+    let mut response = String::new();
+    tokio::time::timeout(WAIT, stream.read_to_string(&mut response)).await.unwrap().unwrap();
+    assert!(response.starts_with("HTTP/1.1 403 ") && response.contains("not to other names"), "{response}");
 }
 
 #[test]
-fn files_that_are_no_use_are_named() {
+fn errors_name_the_unusable_tls_file() {
     let authority = authority("ours");
     let directory = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &str| {
@@ -235,8 +235,8 @@ fn files_that_are_no_use_are_named() {
         fs::write(&path, text).unwrap();
         path
     };
-    let (cert, key) = issued(&authority, ExtendedKeyUsagePurpose::ServerAuth);
-    let (_, other_key) = issued(&authority, ExtendedKeyUsagePurpose::ServerAuth);
+    let (cert, key) = issue(&authority, ExtendedKeyUsagePurpose::ServerAuth);
+    let (_, other_key) = issue(&authority, ExtendedKeyUsagePurpose::ServerAuth);
     let good =
         TlsFiles { cert: file("cert", &cert), key: file("key", &key), client_ca: Some(file("ca", &authority.pem())) };
     assert!(Tls::read(&good).unwrap().expires.is_some());
@@ -254,21 +254,21 @@ fn files_that_are_no_use_are_named() {
 }
 
 #[tokio::test]
-async fn a_socket_is_replaced_only_when_nobody_answers() {
+async fn only_a_stale_socket_file_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("run/shoal.sock");
-    let socket = Socket::bind(&path, false).unwrap();
-    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, MODE);
-    assert!(matches!(Socket::bind(&path, false), Err(ListenError::InUse(_))));
+    let socket = UnixSocket::bind(&path, false).unwrap();
+    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, SOCKET_MODE);
+    assert!(matches!(UnixSocket::bind(&path, false), Err(ListenError::InUse(_))));
     // A daemon that was killed leaves the file behind.
-    let Socket { listener, file, .. } = socket;
+    let UnixSocket { listener, file, .. } = socket;
     std::mem::forget(file);
     drop(listener);
-    let socket = Socket::bind(&path, false).unwrap();
+    let socket = UnixSocket::bind(&path, false).unwrap();
     assert_eq!(fs::read_dir(path.parent().unwrap()).unwrap().count(), 1);
     drop(socket);
     assert!(!path.exists());
     fs::write(&path, "").unwrap();
-    assert!(matches!(Socket::bind(&path, false), Err(ListenError::NotASocket(_))));
+    assert!(matches!(UnixSocket::bind(&path, false), Err(ListenError::NotASocket(_))));
     assert!(path.exists());
 }

@@ -56,8 +56,8 @@ pub enum TlsError {
 pub struct Tls {
     pub(super) config: Arc<ServerConfig>,
     /// True if clients have to present a certificate.
-    pub(super) verifies: bool,
-    /// The end of the daemon's own certificate; `None` if that cannot be read from it.
+    pub(super) verifies_clients: bool,
+    /// The expiry of the daemon's certificate; `None` if that cannot be read from it.
     pub expires: Option<WallTime>,
 }
 
@@ -93,17 +93,17 @@ impl Tls {
             unusable("--tlskey", &files.key, reason)
         })?;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(Self { config: Arc::new(config), verifies: files.client_ca.is_some(), expires })
+        Ok(Self { config: Arc::new(config), verifies_clients: files.client_ca.is_some(), expires })
     }
 }
 
 /// Returns true if the API may be served on an address: without client certificates only on loopback.
 pub(super) fn may_serve(address: IpAddr, tls: Option<&Tls>) -> bool {
-    address.to_canonical().is_loopback() || tls.is_some_and(|tls| tls.verifies)
+    address.to_canonical().is_loopback() || tls.is_some_and(|tls| tls.verifies_clients)
 }
 
-/// Returns the name of the owner of a certificate.
-pub(super) fn name_in(certificate: &CertificateDer<'_>) -> Option<String> {
+/// Returns the common name of a certificate's subject.
+pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let name = certificate.subject().iter_common_name().next()?.as_str().ok()?;
     Some(name.to_owned())
@@ -125,7 +125,7 @@ fn read(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
 fn certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let bytes = read(what, path)?;
     let found: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(&bytes).collect();
-    let found = found.map_err(|error| unusable(what, path, format!("is no PEM: {error}")))?;
+    let found = found.map_err(|error| unusable(what, path, format!("is not valid PEM: {error}")))?;
     if found.is_empty() { Err(unusable(what, path, "holds no certificate in PEM".to_owned())) } else { Ok(found) }
 }
 
@@ -136,7 +136,7 @@ fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
         let reason = match error {
             _ if encrypted => "is encrypted, and the daemon cannot ask for the passphrase".to_owned(),
             pem::Error::NoItemsFound => "holds no private key in PEM".to_owned(),
-            error => format!("is no PEM: {error}"),
+            error => format!("is not valid PEM: {error}"),
         };
         unusable("--tlskey", path, reason)
     })

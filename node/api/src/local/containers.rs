@@ -13,18 +13,18 @@ use shoal_containers::driver::keeper::Keeper;
 use crate::{Api, ApiError};
 
 pub(crate) mod attach;
-pub(crate) mod create;
+mod create;
 pub(crate) mod files;
-pub(crate) mod inspect;
+mod inspect;
 pub(crate) mod list;
-pub(crate) mod pause;
-pub(crate) mod remove;
+mod pause;
+mod remove;
 pub(crate) mod request;
-pub(crate) mod start;
-pub(crate) mod stats;
-pub(crate) mod stop;
-pub(crate) mod update;
-pub(crate) mod wait;
+mod start;
+mod stats;
+mod stop;
+mod update;
+mod wait;
 
 /// Returns the routes of containers.
 pub(super) fn routes() -> Router<Api> {
@@ -45,40 +45,40 @@ pub(super) fn routes() -> Router<Api> {
         .route("/containers/{id}/rename", post(update::rename))
         .route("/containers/{id}/attach", post(attach::attach))
         .route("/containers/{id}/resize", post(attach::resize))
-        .route("/containers/{id}/archive", get(files::of_container).put(files::of_container))
+        .route("/containers/{id}/archive", get(files::archive).put(files::archive))
         .route("/containers/{id}/changes", get(files::changes))
         .route("/containers/{id}/export", get(files::export))
-        .route("/containers/{id}/stats", get(stats::of_container))
+        .route("/containers/{id}/stats", get(stats::stats))
         .route("/containers/{id}/top", get(stats::top))
 }
 
 /// Finds a container by its full ID, its full name, its task's short ID or an unambiguous prefix of its ID, in this
-/// order. The third is its default host name, by which programs ask for their own container.
-pub(crate) fn find(containers: Vec<ContainerInfo>, wanted: &str) -> Result<ContainerInfo, ApiError> {
-    let name = wanted.strip_prefix('/').unwrap_or(wanted);
-    let exact = containers.iter().position(|container| container.id == wanted);
+/// order. The task's short ID is the default host name, by which programs look up their own container.
+pub(crate) fn find(mut containers: Vec<ContainerInfo>, name_or_id: &str) -> Result<ContainerInfo, ApiError> {
+    let name = name_or_id.strip_prefix('/').unwrap_or(name_or_id);
+    let exact = containers.iter().position(|container| container.id == name_or_id);
     let named = exact.or_else(|| containers.iter().position(|container| container.plan.name == name));
-    let named = named.or_else(|| containers.iter().position(|container| container.plan.task.short() == wanted));
-    let mut begun =
-        containers.iter().enumerate().filter(|(_, found)| !wanted.is_empty() && found.id.starts_with(wanted));
-    let place = match (named, begun.next(), begun.next()) {
-        (Some(place), ..) | (None, Some((place, _)), None) => place,
+    let named = named.or_else(|| containers.iter().position(|container| container.plan.task.short() == name_or_id));
+    let mut by_prefix =
+        containers.iter().enumerate().filter(|(_, found)| !name_or_id.is_empty() && found.id.starts_with(name_or_id));
+    let index = match (named, by_prefix.next(), by_prefix.next()) {
+        (Some(index), ..) | (None, Some((index, _)), None) => index,
         (None, Some(_), Some(_)) => {
-            return Err(ApiError::invalid(format!("Multiple IDs found with provided prefix: {wanted}")));
+            return Err(ApiError::invalid(format!("Multiple IDs found with provided prefix: {name_or_id}")));
         }
         (None, None, _) => {
-            return Err(ApiError::new(axum::http::StatusCode::NOT_FOUND, format!("No such container: {wanted}")));
+            return Err(ApiError::new(StatusCode::NOT_FOUND, format!("No such container: {name_or_id}")));
         }
     };
-    let mut containers = containers;
-    Ok(containers.swap_remove(place))
+    Ok(containers.swap_remove(index))
 }
 
-/// Returns the error for something that only a service decides for the container of its task.
-pub(crate) fn of_task(container: &ContainerInfo, verb: &str) -> ApiError {
+/// Returns the error for an operation that is not allowed on the container of a task, which its service manages.
+pub(crate) fn managed_by_service(container: &ContainerInfo, verb: &str) -> ApiError {
     let name = &container.plan.name;
     let service = &container.plan.service_name;
-    let text = format!("cannot {verb} the container {name}: it belongs to the service {service}, so update that");
+    let text =
+        format!("cannot {verb} the container {name}: it belongs to the service {service}; update the service instead");
     ApiError::new(StatusCode::CONFLICT, text)
 }
 
@@ -94,19 +94,19 @@ impl Api {
         find(self.backend.inventory().await?.containers(false).await?, name)
     }
 
-    pub(crate) async fn keeper(&self) -> Result<Arc<dyn Keeper>, ApiError> {
+    pub(crate) async fn container_manager(&self) -> Result<Arc<dyn Keeper>, ApiError> {
         let text = "without Docker Engine a node runs containers only in a cluster: run 'shoal init', or join one";
-        let keeper = self.backend.container_manager().await;
-        keeper.map_err(|error| if error == ApiError::not_in_cluster() { ApiError::unavailable(text) } else { error })
+        let manager = self.backend.container_manager().await;
+        manager.map_err(|error| if error == ApiError::not_in_cluster() { ApiError::unavailable(text) } else { error })
     }
 
-    /// Makes a call of the keeper, which goes on if the client does not wait.
-    pub(crate) async fn keep<T, F>(&self, call: impl FnOnce(Arc<dyn Keeper>) -> F) -> Result<T, ApiError>
+    /// Calls the container manager in a spawned task, so that a client's disconnect does not cancel the call.
+    pub(crate) async fn run_detached<T, F>(&self, call: impl FnOnce(Arc<dyn Keeper>) -> F) -> Result<T, ApiError>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, DriverError>> + Send + 'static,
     {
-        let done = tokio::spawn(call(self.keeper().await?)).await;
+        let done = tokio::spawn(call(self.container_manager().await?)).await;
         Ok(done.map_err(|error| ApiError::internal(error.to_string()))??)
     }
 }

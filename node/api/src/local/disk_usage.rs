@@ -1,4 +1,4 @@
-//! `GET /system/df`, where no engine answers it: the disk space that images, containers and volumes use on this node.
+//! `GET /system/df`: the disk space that images, containers and volumes use on this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,14 +10,14 @@ use shoal_containers::driver::volumes::VolumeInfo;
 use shoal_protocol::docker_api::Image;
 use shoal_protocol::spec::mount::MountKind;
 
-use super::containers::list::newest_first;
+use super::containers::list::sort_newest_first;
 use crate::{Api, ApiError, render};
 
 /// The types that `type=` can restrict the response to. It may be repeated.
 const TYPES: [&str; 4] = ["build-cache", "container", "image", "volume"];
 
 /// `GET /system/df`.
-pub(crate) async fn show(
+pub(super) async fn show(
     State(api): State<Api>,
     Query(query): Query<Vec<(String, String)>>,
 ) -> Result<Json<Value>, ApiError> {
@@ -29,32 +29,32 @@ pub(crate) async fn show(
     let is_wanted = |kind: &str| types.is_empty() || types.contains(kind);
     let inventory = api.backend.inventory().await?;
     let mut containers = inventory.containers(is_wanted("container")).await?;
-    newest_first(&mut containers);
+    sort_newest_first(&mut containers);
     let images = if is_wanted("image") { inventory.image_details().await? } else { Vec::new() };
     let volumes = if is_wanted("volume") { api.backend.volumes().await?.volumes(true).await? } else { Vec::new() };
-    let shown = if is_wanted("container") { &containers[..] } else { &[] };
+    let listed = if is_wanted("container") { &containers[..] } else { &[] };
     let now = api.backend.now();
     Ok(Json(json!({
         "LayersSize": layer_sizes(&images).values().sum::<u64>(),
         "Images": render_images(&images, &containers),
-        "Containers": shown.iter().map(|container| render::container_summary(container, now)).collect::<Vec<_>>(),
-        "Volumes": volumes.iter().map(|volume| render::volume(volume, Some(users(volume, &containers)))).collect::<Vec<_>>(),
+        "Containers": listed.iter().map(|container| render::container_summary(container, now)).collect::<Vec<_>>(),
+        "Volumes": volumes.iter().map(|volume| render::volume(volume, Some(ref_count(volume, &containers)))).collect::<Vec<_>>(),
         "BuildCache": [],
     })))
 }
 
 /// Returns the size of each layer in bytes. Several images may share a layer.
-pub(crate) fn layer_sizes(images: &[ImageDetails]) -> BTreeMap<&str, u64> {
+pub(super) fn layer_sizes(images: &[ImageDetails]) -> BTreeMap<&str, u64> {
     images.iter().flat_map(|image| &image.layers).map(|(layer, bytes)| (layer.as_str(), *bytes)).collect()
 }
 
 fn render_images(images: &[ImageDetails], containers: &[ContainerInfo]) -> Vec<Image> {
-    let mut sharers: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut ref_counts: BTreeMap<&str, usize> = BTreeMap::new();
     for (layer, _) in images.iter().flat_map(|image| &image.layers) {
-        *sharers.entry(layer).or_default() += 1;
+        *ref_counts.entry(layer).or_default() += 1;
     }
     let render = |image: &ImageDetails| {
-        let shared = image.layers.iter().filter(|(layer, _)| sharers[layer.as_str()] > 1);
+        let shared = image.layers.iter().filter(|(layer, _)| ref_counts[layer.as_str()] > 1);
         let shared_size = shared.map(|(_, bytes)| bytes.cast_signed()).sum();
         let users = containers.iter().filter(|container| container.image_id == image.info.id).count();
         Image { shared_size, containers: users as i64, ..render::image_summary(&image.info) }
@@ -62,7 +62,7 @@ fn render_images(images: &[ImageDetails], containers: &[ContainerInfo]) -> Vec<I
     images.iter().map(render).collect()
 }
 
-fn users(volume: &VolumeInfo, containers: &[ContainerInfo]) -> usize {
+fn ref_count(volume: &VolumeInfo, containers: &[ContainerInfo]) -> usize {
     let mounts = |container: &&ContainerInfo| {
         container.plan.spec.mounts.iter().any(|mount| mount.kind == MountKind::Volume && mount.source == volume.name)
     };

@@ -1,7 +1,6 @@
-//! `docker exec` in containers of this node's own tasks, where no Docker Engine answers it. Source: Docker Engine API
-//! v1.50, "Exec".
+//! `docker exec`: runs another process in a container of this node. Source: Docker Engine API v1.50, "Exec".
 //!
-//! As with Docker, a program keeps running when its client disconnects, and its later output is lost.
+//! As with Docker, a process keeps running when its client disconnects, and its later output is lost.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -22,17 +21,17 @@ use shoal_protocol::spec::container::{CAPABILITY_ALL, capability};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
-use self::instances::{Instance, Instances, Stage};
-use crate::server::hijack::{Delivery, Ends, Until, carry, detach_keys, hijack};
+use self::instances::{ExecState, Instance, Instances};
+use crate::server::hijack::{CopyUntil, OutputOptions, ProcessStreams, copy_streams, detach_keys, hijack};
 use crate::server::query;
 use crate::{Api, ApiError};
 
 pub(crate) mod instances;
 
-/// Upper bound on the bytes of a request to create a program. The kernel accepts no argument longer than half of it.
+/// Upper bound on the bytes of a create request: twice the kernel's limit for one argument.
 pub(crate) const BODY_BYTES_MAX: usize = 256 * 1024;
 
-/// The programs that clients created on this node.
+/// The exec instances of this node.
 #[derive(Clone, Default)]
 pub(crate) struct Execs(Arc<Mutex<Instances>>);
 
@@ -45,7 +44,7 @@ impl Execs {
 /// The body of a create request. Source: Docker Engine API v1.50, `ExecConfig`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Creation {
+struct ExecConfig {
     attach_stdin: bool,
     attach_stdout: bool,
     attach_stderr: bool,
@@ -63,7 +62,7 @@ struct Creation {
 /// The body of a start request. Source: Docker Engine API v1.50, `ExecStartConfig`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Start {
+struct ExecStartConfig {
     detach: bool,
     tty: bool,
     /// Rows and columns of the terminal.
@@ -83,14 +82,14 @@ pub(crate) async fn create(
     create_in(&api, &name, &body, true).await
 }
 
-/// Creates a program in a container. Without `watches_keys`, its client looks for its detach keys itself.
+/// Creates an exec instance. `detects_detach` is false if the client detects its detach keys itself.
 pub(crate) async fn create_in(
     api: &Api,
     name: &str,
     body: &str,
-    watches_keys: bool,
+    detects_detach: bool,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
-    let wanted: Creation = query::body(body)?;
+    let config: ExecConfig = query::json_body(body)?;
     let container = api.container(name).await?;
     if !matches!(container.state, ContainerState::Running { .. }) {
         return Err(ApiError::new(StatusCode::CONFLICT, format!("container {} is not running", container.id)));
@@ -99,29 +98,30 @@ pub(crate) async fn create_in(
         let text = format!("Container {name} is paused, unpause the container before exec");
         return Err(ApiError::new(StatusCode::CONFLICT, text));
     }
-    if wanted.cmd.is_empty() {
+    if config.cmd.is_empty() {
         return Err(ApiError::invalid("No exec command specified"));
     }
-    // In a container with all capabilities, every program has them anyway, so `--privileged` adds nothing.
+    // In a container with all capabilities, every process has them anyway, so `--privileged` adds nothing.
     let has_all = container.plan.spec.capability_add.iter().any(|name| capability(name) == Some(CAPABILITY_ALL));
-    if wanted.privileged && !has_all {
-        let instead = "a program has the rights of its container, which 'docker service update --cap-add' extends";
-        return Err(ApiError::meaningless("exec --privileged", instead));
+    if config.privileged && !has_all {
+        let instead =
+            "an exec process has the capabilities of its container, which 'docker service update --cap-add' extends";
+        return Err(ApiError::unsupported_with_hint("exec --privileged", instead));
     }
-    let keys = detach_keys(&wanted.detach_keys, wanted.tty && watches_keys)?;
+    let keys = detach_keys(&config.detach_keys, config.tty && detects_detach)?;
     let program = Program {
-        args: wanted.cmd,
-        env: wanted.env,
-        dir: wanted.working_dir,
-        user: wanted.user,
-        stdin: wanted.attach_stdin,
-        stdout: wanted.attach_stdout,
-        stderr: wanted.attach_stderr,
-        terminal: wanted.tty.then(|| size(wanted.console_size.unwrap_or_default())),
+        args: config.cmd,
+        env: config.env,
+        dir: config.working_dir,
+        user: config.user,
+        stdin: config.attach_stdin,
+        stdout: config.attach_stdout,
+        stderr: config.attach_stderr,
+        terminal: config.tty.then(|| size(config.console_size.unwrap_or_default())),
     };
     let task = container.plan.task;
-    let mut instance = Instance::new(container.id, task, program, wanted.privileged, Instant::now());
-    instance.keys = keys;
+    let mut instance = Instance::new(container.id, task, program, config.privileged, Instant::now());
+    instance.detach_keys = keys;
     let id = hex::encode(rand::random::<[u8; 32]>());
     api.execs.lock().add(id.clone(), instance);
     Ok((StatusCode::CREATED, Json(json!({"Id": id}))))
@@ -135,65 +135,72 @@ pub(crate) async fn start(
     headers: axum::http::HeaderMap,
     body: String,
 ) -> Result<Response, ApiError> {
-    let wanted: Start = query::body(&body)?;
+    let config: ExecStartConfig = query::json_body(&body)?;
     let (task, mut program) = api.execs.lock().start(&id, Instant::now())?;
-    if let (Some(terminal), Some(given)) = (&mut program.terminal, wanted.console_size) {
-        *terminal = size(given);
+    if let (Some(terminal), Some(console_size)) = (&mut program.terminal, config.console_size) {
+        *terminal = size(console_size);
     }
-    if wanted.detach {
+    if config.detach {
         (program.stdin, program.stdout, program.stderr) = (false, false, false);
     }
     let launched = launch(api, id, task, program);
-    if wanted.detach {
+    if config.detach {
         // Spawned, so that the outcome is recorded even if the client disconnects meanwhile.
-        let ends = tokio::spawn(launched).await.map_err(|error| ApiError::internal(error.to_string()))??;
-        tokio::spawn(carry(ends, tokio::io::empty(), Delivery::default()));
+        let streams = tokio::spawn(launched).await.map_err(|error| ApiError::internal(error.to_string()))??;
+        tokio::spawn(copy_streams(streams, tokio::io::empty(), OutputOptions::default()));
         return Ok(StatusCode::OK.into_response());
     }
     let client = client.map(|Extension(client)| client);
-    let delivery = Delivery::new(wanted.tty, &headers);
-    Ok(hijack(client, delivery, move |client| attend(launched, client, delivery)))
+    let output_options = OutputOptions::new(config.tty, &headers);
+    Ok(hijack(client, output_options, move |client| serve_client(launched, client, output_options)))
 }
 
-/// Starts a program and connects a client with it. Clients expect the reason for a failure in the output.
-async fn attend(
-    launched: impl Future<Output = Result<Ends, ApiError>>,
+/// Starts a process and connects a client with it. Clients expect the reason for a failure in the output.
+async fn serve_client(
+    launched: impl Future<Output = Result<ProcessStreams, ApiError>>,
     client: impl AsyncRead + AsyncWrite,
-    delivery: Delivery,
+    output_options: OutputOptions,
 ) {
-    match launched.await.or_else(|error| Ends::saying(&format!("{error}\r\n"))) {
-        Ok(ends) => carry(ends, client, delivery).await,
-        Err(error) => tracing::warn!(%error, "failed to tell a client why its program did not start"),
+    match launched.await.or_else(|error| ProcessStreams::from_message(&format!("{error}\r\n"))) {
+        Ok(streams) => copy_streams(streams, client, output_options).await,
+        Err(error) => tracing::warn!(%error, "failed to send the error of an exec to its client"),
     }
 }
 
-/// Starts a program and records its stages until it ends.
-async fn launch(api: Api, id: String, task: TaskId, program: Program) -> Result<Ends, ApiError> {
+/// Starts a process and records its state until it exits.
+async fn launch(api: Api, id: String, task: TaskId, program: Program) -> Result<ProcessStreams, ApiError> {
     let launched = match api.backend.execute(task, &program).await {
         Ok(launched) => launched,
         Err(error) => {
-            api.execs.lock().ended(&id, code_of(&error.to_string()), Instant::now());
+            api.execs.lock().set_exited(&id, start_failure_exit_code(&error.to_string()), Instant::now());
             return Err(error.into());
         }
     };
-    api.execs.lock().runs(&id, launched.pid, launched.terminal.map(Arc::new));
-    let ended = CancellationToken::new();
+    api.execs.lock().set_running(&id, launched.pid, launched.terminal.map(Arc::new));
+    let exited = CancellationToken::new();
     let stdin = launched.stdin;
     let stdout = launched.stdout;
     let stderr = launched.stderr;
-    let keys = api.execs.lock().keys(&id);
-    let ends = Ends { stdin, stdout, stderr, ended: ended.clone(), until: Until::Ended, keys };
+    let keys = api.execs.lock().detach_keys(&id);
+    let streams = ProcessStreams {
+        stdin,
+        stdout,
+        stderr,
+        exited: exited.clone(),
+        until: CopyUntil::ProcessExit,
+        detach_keys: keys,
+    };
     tokio::spawn(async move {
         // The exit code is recorded before the client sees the end of the stream, because it asks for the code then.
         let code = launched.ended.await;
-        api.execs.lock().ended(&id, code, Instant::now());
-        ended.cancel();
+        api.execs.lock().set_exited(&id, code, Instant::now());
+        exited.cancel();
     });
-    Ok(ends)
+    Ok(streams)
 }
 
-/// Returns the exit code for a program that could not be executed. Source: moby, `translateContainerdStartErr`.
-fn code_of(error: &str) -> i32 {
+/// Returns the exit code for a process that could not be executed. Source: moby, `translateContainerdStartErr`.
+fn start_failure_exit_code(error: &str) -> i32 {
     let is_missing = ["executable file not found", "no such file or directory"].iter().any(|text| error.contains(text));
     if is_missing { 127 } else { 126 }
 }
@@ -205,10 +212,10 @@ pub(crate) struct ResizeQuery {
 }
 
 impl ResizeQuery {
-    /// Gives a terminal this size.
-    pub(crate) fn give(&self, terminal: &impl AsFd) -> Result<StatusCode, ApiError> {
-        let given = size((self.h, self.w)).give(terminal).map(|()| StatusCode::OK);
-        given.map_err(|error| ApiError::internal(format!("failed to resize the terminal: {error}")))
+    /// Resizes a terminal.
+    pub(crate) fn apply(&self, terminal: &impl AsFd) -> Result<StatusCode, ApiError> {
+        let resized = size((self.h, self.w)).give(terminal).map(|()| StatusCode::OK);
+        resized.map_err(|error| ApiError::internal(format!("failed to resize the terminal: {error}")))
     }
 }
 
@@ -218,14 +225,14 @@ pub(crate) async fn resize(
     Path(id): Path<String>,
     Query(query): Query<ResizeQuery>,
 ) -> Result<StatusCode, ApiError> {
-    // Clients send the size as soon as their connection is upgraded, when the program may still be starting.
+    // Clients send the size as soon as their connection is upgraded, when the process may still be starting.
     let launched = api.execs.lock().get(&id)?.launched();
     launched.await;
-    let stage = api.execs.lock().get(&id)?.stage.clone();
-    let Stage::Running { terminal, .. } = stage else {
+    let state = api.execs.lock().get(&id)?.state.clone();
+    let ExecState::Running { terminal, .. } = state else {
         return Err(ApiError::new(StatusCode::CONFLICT, format!("exec {id} is not running")));
     };
-    query.give(&terminal.ok_or_else(|| ApiError::invalid(format!("exec {id} has no terminal")))?)
+    query.apply(&terminal.ok_or_else(|| ApiError::invalid(format!("exec {id} has no terminal")))?)
 }
 
 /// `GET /exec/{id}/json`.
@@ -245,7 +252,7 @@ mod tests {
             ("exec: \"/etc/passwd\": permission denied: unknown", 126),
             ("unable to find user nosuch: no matching entries in passwd file", 126),
         ] {
-            assert_eq!(code_of(error), want, "{error}");
+            assert_eq!(start_failure_exit_code(error), want, "{error}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The images of this node, and uploads of images to all nodes at once.
+//! The routes below `/images`, and the handlers that list, inspect, tag and remove images.
 
 use std::cmp::Ordering;
 
@@ -16,18 +16,18 @@ use serde_json::{Value, json};
 use shoal_containers::driver::{DriverError, RemovedImage};
 use shoal_protocol::docker_api::Image;
 
-use self::commit::Wishes;
+use self::commit::CommitQuery;
 use self::pull::CreateQuery;
 use crate::server::filters::Filters;
-use crate::server::query::is_on;
+use crate::server::query::is_true;
 use crate::{Api, ApiError, render};
 
-pub(crate) mod commit;
+mod commit;
 pub(crate) mod load;
-pub(crate) mod progress;
-pub(crate) mod pull;
-pub(crate) mod push;
-pub(crate) mod save;
+mod progress;
+mod pull;
+mod push;
+mod save;
 
 /// Returns the routes of images.
 pub(super) fn routes() -> Router<Api> {
@@ -60,24 +60,24 @@ pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>)
         labelled.retain(|image| filters.labels("label", &image.labels()));
         images.retain(|image| labelled.iter().any(|other| other.info.id == image.id));
     }
-    images.retain(|image| filters.any("dangling", |wanted| is_on(Some(wanted)) == image.tags.is_empty()));
+    images.retain(|image| filters.any("dangling", |wanted| is_true(Some(wanted)) == image.tags.is_empty()));
     // Scripts remove what is listed, so other tags of an image are left out.
     images.retain_mut(|image| {
-        image.tags.retain(|tag| filters.any("reference", |wanted| is_named(tag, wanted)));
+        image.tags.retain(|tag| filters.any("reference", |wanted| matches_reference(tag, wanted)));
         !image.tags.is_empty() || filters.values("reference").is_empty()
     });
     Ok(Json(images.iter().map(render::image_summary).collect()))
 }
 
-/// Returns true if a pattern fits a tag or its repository. As in Go's `path.Match`, `*` and `?` stand for no `/`.
-fn is_named(tag: &str, pattern: &str) -> bool {
+/// Returns true if a pattern matches a tag or its repository. As in Go's `path.Match`, `*` and `?` do not match `/`.
+fn matches_reference(tag: &str, pattern: &str) -> bool {
     let pattern = regex::escape(pattern).replace(r"\*", "[^/]*").replace(r"\?", "[^/]");
     let repository = tag.rsplit_once(':').map_or(tag, |(repository, _)| repository);
     Regex::new(&format!("^{pattern}$")).is_ok_and(|pattern| pattern.is_match(tag) || pattern.is_match(repository))
 }
 
 /// `POST /images/create`, which pulls an image or imports one.
-pub(crate) async fn create(
+async fn create(
     State(api): State<Api>,
     Query(pairs): Query<Vec<(String, String)>>,
     Query(query): Query<CreateQuery>,
@@ -86,7 +86,7 @@ pub(crate) async fn create(
 ) -> Result<Response, ApiError> {
     query.check_platform()?;
     if pairs.iter().any(|(name, value)| name == "fromSrc" && !value.is_empty()) {
-        return commit::import(&api, &Wishes(pairs), body).await;
+        return commit::import(&api, &CommitQuery(pairs), body).await;
     }
     pull::pull(&api, &query, &headers).await
 }
@@ -100,7 +100,10 @@ pub(crate) async fn inspect(State(api): State<Api>, Path(path): Path<String>) ->
         return Ok(Json(render::image_history(&api.backend.inventory().await?.image(name).await?)).into_response());
     }
     if path == "search" {
-        return Err(ApiError::meaningless("searching a registry without Docker Engine", "use the registry's web page"));
+        return Err(ApiError::unsupported_with_hint(
+            "searching a registry without Docker Engine",
+            "use the registry's web page",
+        ));
     }
     let Some(name) = path.strip_suffix("/json") else {
         return Err(ApiError::unsupported(&format!("this operation on images (GET /images/{path})")));
@@ -137,7 +140,7 @@ pub(crate) async fn tag(
     };
     let name = if tag.is_empty() { repo } else { format!("{repo}:{tag}") };
     api.backend.inventory().await?.tag(image, &name).await?;
-    api.tell_of_image("tag", &api.image_id(&name).await, &name);
+    api.emit_image_event("tag", &api.image_id(&name).await, &name);
     Ok(StatusCode::CREATED.into_response())
 }
 
@@ -146,18 +149,18 @@ pub(crate) struct RemoveQuery {
     force: Option<String>,
 }
 
-/// `DELETE /images/{name}`. With `force=1`, containers that have stopped do not keep the image.
+/// `DELETE /images/{name}`. With `force=1`, it is removed even if stopped containers use it.
 pub(crate) async fn remove(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<RemoveQuery>,
 ) -> Result<Json<Value>, ApiError> {
-    let removed = api.remove_image(&name, is_on(query.force.as_deref())).await?;
-    Ok(Json(removal(&removed).collect()))
+    let removed = api.remove_image(&name, is_true(query.force.as_deref())).await?;
+    Ok(Json(delete_response(&removed).collect()))
 }
 
-/// Returns the lines by which Docker tells what a removal has changed.
-pub(crate) fn removal(removed: &RemovedImage) -> impl Iterator<Item = Value> {
+/// Returns the `Untagged` and `Deleted` items of Docker's response.
+pub(crate) fn delete_response(removed: &RemovedImage) -> impl Iterator<Item = Value> {
     let untagged = removed.untagged.iter().map(|reference| json!({"Untagged": reference}));
     untagged.chain(removed.deleted.iter().map(|id| json!({"Deleted": id})))
 }
@@ -167,11 +170,11 @@ impl Api {
         let id = self.image_id(name).await;
         let removed = self.backend.remove_image(name, force).await?;
         let actions = removed.untagged.iter().map(|_| "untag").chain(removed.deleted.iter().map(|_| "delete"));
-        actions.for_each(|action| self.tell_of_image(action, &id, &id));
+        actions.for_each(|action| self.emit_image_event(action, &id, &id));
         Ok(removed)
     }
 
-    /// Returns the identifier of an image, for an event; the name if somebody has removed it meanwhile.
+    /// Returns the identifier of an image, for an event; the name if it was removed meanwhile.
     async fn image_id(&self, name: &str) -> String {
         let found = async { self.backend.inventory().await.ok()?.image(name).await.ok() };
         found.await.map_or_else(|| name.to_owned(), |image| image.info.id)

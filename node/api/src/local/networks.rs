@@ -1,4 +1,4 @@
-//! The networks of this node alone, and the networks of standalone containers, where no Docker Engine answers for them.
+//! Local bridge networks, and `docker network connect` and `disconnect` for standalone containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,15 +16,15 @@ use super::containers;
 use super::containers::request::EndpointConfig;
 use crate::docker_proxy::overlay;
 use crate::server::query;
-use crate::snapshot::{Pick, Want};
+use crate::snapshot::{Selector, SnapshotQuery};
 use crate::{Api, ApiError, render};
 
-/// A container's places in networks, and the reservation of those in the cluster's.
-type Places = (Vec<(Attachment, Endpoint)>, Option<TaskId>);
+/// A container's endpoints, and the ID of the address reservation for those in overlay networks.
+type ReservedEndpoints = (Vec<(Attachment, Endpoint)>, Option<TaskId>);
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Connection {
+struct ConnectRequest {
     container: String,
     endpoint_config: EndpointConfig,
 }
@@ -32,11 +32,10 @@ struct Connection {
 impl Api {
     /// Returns this node's networks; none if an engine has them, or if the node is in no cluster.
     pub(crate) async fn local_networks(&self) -> Vec<LocalNetwork> {
-        self.backend.container_manager().await.map(|keeper| keeper.networks()).unwrap_or_default()
+        self.backend.container_manager().await.map(|manager| manager.networks()).unwrap_or_default()
     }
 
-    /// Finds a network of this node by its identifier, its name, or a beginning that only its identifier has and that
-    /// means none of the cluster's networks.
+    /// Finds a local network by ID, by name, or by a unique ID prefix that matches no overlay network.
     pub(crate) async fn local_network(&self, name: &str) -> Option<LocalNetwork> {
         let mut networks = self.local_networks().await;
         if let Some(exact) =
@@ -50,69 +49,73 @@ impl Api {
     }
 
     pub(crate) async fn create_local_network(&self, request: NetworkRequest) -> Result<ObjectId, ApiError> {
-        self.keeper().await?;
-        let want = Want { objects: Some((Kind::Network, Pick::All)), ..Want::default() };
-        let of_cluster = self.backend.snapshot(want).await?.objects;
-        if of_cluster.iter().any(|network| network.head.name == request.name) {
+        self.container_manager().await?;
+        let selection = SnapshotQuery { objects: Some((Kind::Network, Selector::All)), ..SnapshotQuery::default() };
+        let overlays = self.backend.snapshot(selection).await?.objects;
+        if overlays.iter().any(|network| network.head.name == request.name) {
             return Err(ApiError::new(
                 StatusCode::CONFLICT,
                 format!("network with name {} already exists", request.name),
             ));
         }
-        let states = of_cluster.iter().filter_map(|network| codec::decode::<NetworkState>(&network.data).ok());
+        let states = overlays.iter().filter_map(|network| codec::decode::<NetworkState>(&network.data).ok());
         let taken = states.flat_map(|state| state.blocks).map(|block| block.subnet).collect();
-        self.keep(|keeper| async move { keeper.create_network(request, taken).await }).await
+        self.run_detached(|manager| async move { manager.create_network(request, taken).await }).await
     }
 
     pub(crate) async fn remove_local_network(&self, id: ObjectId) -> Result<(), ApiError> {
-        let removed = self.keep(|keeper| async move { keeper.remove_network(id).await }).await;
+        let removed = self.run_detached(|manager| async move { manager.remove_network(id).await }).await;
         let is_used = |error: &ApiError| error.status == StatusCode::CONFLICT;
         removed
             .map_err(|error| if is_used(&error) { ApiError { status: StatusCode::FORBIDDEN, ..error } } else { error })
     }
 
-    /// Returns the networks of this node that no container is in. Docker also counts those of containers that have
-    /// ended, which then do not start.
+    /// Returns the local networks that no container uses. Unlike in Docker, stopped containers count, as they could not
+    /// start without their network.
     pub(crate) async fn unused_local_networks(&self) -> Result<Vec<LocalNetwork>, ApiError> {
         let mut networks = self.local_networks().await;
         if !networks.is_empty() {
             let containers = self.backend.inventory().await?.containers(false).await?;
-            let places = containers.iter().flat_map(|container| &container.plan.attachments);
-            let used: BTreeSet<ObjectId> = places.map(|place| place.network).collect();
+            let attachments = containers.iter().flat_map(|container| &container.plan.attachments);
+            let used: BTreeSet<ObjectId> = attachments.map(|attachment| attachment.network).collect();
             networks.retain(|network| !used.contains(&network.id));
         }
         Ok(networks)
     }
 
-    /// Adds the standalone containers that run in a network to it.
-    pub(crate) async fn add_standalone(&self, shown: &mut Network) -> Result<(), ApiError> {
+    /// Adds a network's running standalone containers to its rendering.
+    pub(crate) async fn add_standalone_containers(&self, rendered: &mut Network) -> Result<(), ApiError> {
         let Ok(inventory) = self.backend.inventory().await else { return Ok(()) };
         let mut found = BTreeMap::new();
         for container in inventory.containers(false).await? {
-            let Some(standing) = &container.standing else { continue };
-            let place = container.plan.attachments.iter().find(|place| place.network.to_string() == shown.id);
-            let is_on_bridge = standing.settings.has_bridge && shown.name == NodeNetwork::Bridge.name();
+            let Some(standalone) = &container.standing else { continue };
+            let attachment =
+                container.plan.attachments.iter().find(|attachment| attachment.network.to_string() == rendered.id);
+            let is_on_bridge = standalone.settings.has_bridge && rendered.name == NodeNetwork::Bridge.name();
             let on_bridge = is_on_bridge.then_some((container.address, container.prefix));
-            let address = place.map(|place| (place.address, place.subnet.prefix())).or(on_bridge);
+            let address = attachment.map(|attachment| (attachment.address, attachment.subnet.prefix())).or(on_bridge);
             if let (Some((address, prefix)), ContainerState::Running { .. }) = (address, &container.state) {
                 let endpoint = NetworkContainer {
                     name: container.plan.name,
                     mac_address: render::mac_address(address),
                     ipv4_address: format!("{address}/{prefix}"),
-                    ipv6_address: render::ipv6_with_prefix(address, shown).unwrap_or_default(),
+                    ipv6_address: render::ipv6_with_prefix(address, rendered).unwrap_or_default(),
                     endpoint_id: String::new(),
                 };
                 found.insert(container.id, endpoint);
             }
         }
-        if !found.is_empty() || shown.scope == "local" {
-            shown.containers.get_or_insert_default().extend(found);
+        if !found.is_empty() || rendered.scope == "local" {
+            rendered.containers.get_or_insert_default().extend(found);
         }
         Ok(())
     }
 
-    /// Finds the networks that a container is about to join, and reserves addresses in the cluster's.
-    pub(crate) async fn places(&self, named: &[(String, EndpointConfig)]) -> Result<Places, ApiError> {
+    /// Finds the networks that a container is about to join, and reserves addresses in the overlay networks.
+    pub(crate) async fn reserve_endpoints(
+        &self,
+        named: &[(String, EndpointConfig)],
+    ) -> Result<ReservedEndpoints, ApiError> {
         let mut found: Vec<(ObjectId, Option<Attachment>, Endpoint)> = Vec::new();
         for (name, config) in named {
             let local = self.local_network(name).await;
@@ -127,28 +130,28 @@ impl Api {
                 Some(network) => network.id,
                 None => {
                     let network = self.object(Kind::Network, name).await?;
-                    overlay::check(&network, None).map(|()| network.id)?
+                    overlay::check_attachable(&network, None).map(|()| network.id)?
                 }
             };
             // A request may name a network by its identifier, and its settings by its name.
-            match found.iter_mut().find(|(known, ..)| *known == id) {
-                Some((.., known)) => *known = endpoint,
+            match found.iter_mut().find(|(existing, ..)| *existing == id) {
+                Some((.., existing)) => *existing = endpoint,
                 None => found.push((id, local.as_ref().map(LocalNetwork::place), endpoint)),
             }
         }
-        let of_cluster: BTreeSet<ObjectId> =
-            found.iter().filter(|(_, place, _)| place.is_none()).map(|(id, ..)| *id).collect();
-        let reserved =
-            if of_cluster.is_empty() { None } else { Some(self.backend.reserve_addresses(of_cluster).await?) };
-        let reserved_in = |id| reserved.iter().flat_map(|all| &all.places).find(|(place, _)| place.network == id);
-        let place = |(id, place, endpoint): (_, Option<Attachment>, _)| {
-            Some((place.or_else(|| Some(reserved_in(id)?.0.clone()))?, endpoint))
+        let overlays: BTreeSet<ObjectId> =
+            found.iter().filter(|(_, attachment, _)| attachment.is_none()).map(|(id, ..)| *id).collect();
+        let reserved = if overlays.is_empty() { None } else { Some(self.backend.reserve_addresses(overlays).await?) };
+        let reserved_in =
+            |id| reserved.iter().flat_map(|all| &all.places).find(|(attachment, _)| attachment.network == id);
+        let attachment = |(id, attachment, endpoint): (_, Option<Attachment>, _)| {
+            Some((attachment.or_else(|| Some(reserved_in(id)?.0.clone()))?, endpoint))
         };
-        Ok((found.into_iter().filter_map(place).collect(), reserved.map(|reserved| reserved.id)))
+        Ok((found.into_iter().filter_map(attachment).collect(), reserved.map(|reserved| reserved.id)))
     }
 
     /// Releases reserved addresses if their container did not get them.
-    pub(crate) async fn release_unless(
+    pub(crate) async fn release_on_error(
         &self,
         done: Result<(), ApiError>,
         reserved: Option<TaskId>,
@@ -159,32 +162,37 @@ impl Api {
         done
     }
 
-    /// `POST /networks/{id}/connect`, or without `joins`, `/disconnect`.
-    pub(crate) async fn rewire(&self, network: &str, body: &str, joins: bool) -> Result<(), ApiError> {
-        let Connection { container, endpoint_config } = query::body(body)?;
-        self.keeper().await?;
+    /// Connects a standalone container to a network, or disconnects it.
+    pub(crate) async fn set_connected(&self, network: &str, body: &str, connect: bool) -> Result<(), ApiError> {
+        let ConnectRequest { container, endpoint_config } = query::json_body(body)?;
+        self.container_manager().await?;
         let container = self.container(&container).await?;
-        container.standing.as_ref().ok_or_else(|| containers::of_task(&container, "change the networks of"))?;
+        container
+            .standing
+            .as_ref()
+            .ok_or_else(|| containers::managed_by_service(&container, "change the networks of"))?;
         let (change, reserved) = match NodeNetwork::named(network) {
-            Some(NodeNetwork::Bridge) => (endpoint_config.check_for_bridge().map(|()| Move::Bridge(joins))?, None),
+            Some(NodeNetwork::Bridge) => (endpoint_config.check_for_bridge().map(|()| Move::Bridge(connect))?, None),
             Some(mode) => {
                 let text = format!("container cannot be connected to or disconnected from the network {}", mode.name());
                 return Err(ApiError::invalid(text));
             }
-            None if joins => {
-                let (mut places, reserved) = self.places(&[(network.to_owned(), endpoint_config)]).await?;
-                (Move::Join(places.pop().ok_or_else(|| ApiError::not_found("network", network))?.into()), reserved)
+            None if connect => {
+                let (mut attachments, reserved) =
+                    self.reserve_endpoints(&[(network.to_owned(), endpoint_config)]).await?;
+                (Move::Join(attachments.pop().ok_or_else(|| ApiError::not_found("network", network))?.into()), reserved)
             }
             None => {
                 // The network itself may be gone.
-                let is_meant =
-                    |place: &&Attachment| place.name == network || place.network.to_string().starts_with(network);
+                let is_match = |attachment: &&Attachment| {
+                    attachment.name == network || attachment.network.to_string().starts_with(network)
+                };
                 let text = format!("container {} is not connected to network {network}", container.id);
-                let place = container.plan.attachments.iter().find(is_meant);
-                (Move::Leave(place.ok_or_else(|| ApiError::internal(text))?.network), None)
+                let attachment = container.plan.attachments.iter().find(is_match);
+                (Move::Leave(attachment.ok_or_else(|| ApiError::internal(text))?.network), None)
             }
         };
-        let done = self.keep(|keeper| async move { keeper.rewire(container.plan.task, change).await }).await;
-        self.release_unless(done, reserved).await
+        let done = self.run_detached(|manager| async move { manager.rewire(container.plan.task, change).await }).await;
+        self.release_on_error(done, reserved).await
     }
 }

@@ -1,5 +1,5 @@
-//! What `docker system prune` asks for where no engine answers it: standalone containers that have ended, and
-//! images that no container uses. The cluster removes the containers of tasks, and there is no build cache.
+//! `docker system prune`: removes stopped standalone containers and unused images. The cluster removes the containers
+//! of tasks, and there is no build cache.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +14,14 @@ use shoal_protocol::WallTime;
 use shoal_protocol::units::Nanos;
 
 use super::disk_usage::layer_sizes;
-use super::images::removal;
+use super::images::delete_response;
 use crate::render::container_state;
 use crate::server::filters::Filters;
-use crate::server::query::is_on;
+use crate::server::query::is_true;
 use crate::{Api, ApiError};
 
-/// The filters by which users choose what to prune.
-pub(crate) const CHOICES: [&str; 3] = ["label", "label!", "until"];
+/// The filter keys that prune requests have in common.
+pub(crate) const FILTERS: [&str; 3] = ["label", "label!", "until"];
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct PruneQuery {
@@ -30,9 +30,9 @@ pub(crate) struct PruneQuery {
 
 /// `POST /images/prune`. As with Docker, images with a tag need the filter `dangling=false`.
 pub(crate) async fn images(State(api): State<Api>, Query(query): Query<PruneQuery>) -> Result<Json<Value>, ApiError> {
-    let filters = Filters::parse(query.filters.as_deref(), &[&CHOICES[..], &["dangling"]].concat())?;
-    let takes_tagged = !filters.values("dangling").is_empty() && !filters.any("dangling", |value| is_on(Some(value)));
-    let is_chosen = chooser(&filters, api.backend.now())?;
+    let filters = Filters::parse(query.filters.as_deref(), &[&FILTERS[..], &["dangling"]].concat())?;
+    let takes_tagged = !filters.values("dangling").is_empty() && !filters.any("dangling", |value| is_true(Some(value)));
+    let is_chosen = predicate(&filters, api.backend.now())?;
     let inventory = api.backend.inventory().await?;
     let before = inventory.image_details().await?;
     let is_chosen = |image: &&ImageDetails| {
@@ -41,8 +41,8 @@ pub(crate) async fn images(State(api): State<Api>, Query(query): Query<PruneQuer
     let mut deleted = Vec::new();
     for image in before.iter().filter(is_chosen) {
         match api.remove_image(&image.info.id, false).await {
-            Ok(removed) => deleted.extend(removal(&removed)),
-            // A container uses it, or somebody else has removed it meanwhile.
+            Ok(removed) => deleted.extend(delete_response(&removed)),
+            // A container uses it, or it was removed meanwhile.
             Err(DriverError::Refused(_) | DriverError::NoSuchImage { .. }) => {}
             Err(error) => return Err(error.into()),
         }
@@ -63,8 +63,8 @@ pub(crate) async fn containers(
     State(api): State<Api>,
     Query(query): Query<PruneQuery>,
 ) -> Result<Json<Value>, ApiError> {
-    let filters = Filters::parse(query.filters.as_deref(), &CHOICES)?;
-    let is_chosen = chooser(&filters, api.backend.now())?;
+    let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
+    let is_chosen = predicate(&filters, api.backend.now())?;
     let mut deleted = Vec::new();
     let mut bytes = 0;
     for container in api.backend.inventory().await?.containers(true).await? {
@@ -77,7 +77,7 @@ pub(crate) async fn containers(
                 bytes += container.sizes.map_or(0, |sizes| sizes.written_bytes);
                 deleted.push(container.id);
             }
-            // Somebody has started or removed it meanwhile.
+            // It was started or removed meanwhile.
             Err(ApiError { status: StatusCode::CONFLICT | StatusCode::NOT_FOUND, .. }) => {}
             Err(error) => return Err(error),
         }
@@ -85,8 +85,8 @@ pub(crate) async fn containers(
     Ok(Json(json!({"ContainersDeleted": Some(deleted).filter(|deleted| !deleted.is_empty()), "SpaceReclaimed": bytes})))
 }
 
-/// Returns what tells from a time of creation and labels whether the filters of [`CHOICES`] choose something.
-pub(crate) fn chooser(
+/// Returns a predicate that applies [`FILTERS`] to an object's creation time and labels.
+pub(crate) fn predicate(
     filters: &Filters,
     now: WallTime,
 ) -> Result<impl Fn(WallTime, &BTreeMap<String, String>) -> bool, ApiError> {
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_layers_that_no_other_image_has_make_room() {
+    fn shared_layers_do_not_count_as_reclaimed() {
         let image = |layers: &[(&str, u64)]| ImageDetails {
             info: ImageInfo { id: String::new(), tags: Vec::new(), digests: Vec::new(), size: 0, created: WallTime(0) },
             config: String::new(),
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn images_are_chosen_by_their_age_in_all_of_dockers_notations() {
+    fn until_accepts_all_of_dockers_notations() {
         let now = WallTime(100_000_000_000);
         let read = |text: &str| until(&Filters::parse(Some(text), &["until"]).unwrap(), now);
         for (text, want) in [

@@ -31,17 +31,17 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 
 /// The registry credentials in the header of a request.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Login {
+pub(crate) struct AuthHeader {
     /// The credentials; `None` if the header is absent or unreadable.
     pub(crate) auth: Option<RegistryAuth>,
-    /// What the client is told of an unreadable header. It is no error, because Docker Engine goes on without a login,
-    /// too.
+    /// The warning for a malformed header. It is not an error, because Docker Engine also continues without
+    /// credentials.
     pub(crate) warning: Option<String>,
 }
 
 /// Parses the registry credentials of a request.
-pub(crate) fn login(headers: &HeaderMap) -> Result<Login, ApiError> {
-    let Some(value) = headers.get(HEADER).filter(|value| !value.is_empty()) else { return Ok(Login::default()) };
+pub(crate) fn auth_header(headers: &HeaderMap) -> Result<AuthHeader, ApiError> {
+    let Some(value) = headers.get(HEADER).filter(|value| !value.is_empty()) else { return Ok(AuthHeader::default()) };
     if value.len() > HEADER_CHARS_MAX {
         let chars = value.len();
         let text = format!("X-Registry-Auth of {chars} characters is larger than the limit of {HEADER_CHARS_MAX}");
@@ -50,10 +50,9 @@ pub(crate) fn login(headers: &HeaderMap) -> Result<Login, ApiError> {
     let auth = parse(value.as_bytes());
     // The content is left out, because warnings may be displayed.
     let warning = auth.is_none().then(|| {
-        "the registry credentials of the request were ignored: X-Registry-Auth is not JSON in base64 for URLs"
-            .to_owned()
+        "the registry credentials of the request were ignored: X-Registry-Auth is not JSON in base64url".to_owned()
     });
-    Ok(Login { auth, warning })
+    Ok(AuthHeader { auth, warning })
 }
 
 /// Reads JSON in either alphabet of base64. Some clients send `null` for no credentials.
@@ -70,8 +69,8 @@ fn parse(value: &[u8]) -> Option<RegistryAuth> {
     serde_json::from_slice::<Option<RegistryAuth>>(&json).ok().map(Option::unwrap_or_default)
 }
 
-/// Returns the request by which an engine is asked for the digest of an image.
-pub(crate) fn question(image: &str, auth: Option<&RegistryAuth>) -> Result<Request, ApiError> {
+/// Builds the request that queries a Docker Engine for the digest of an image.
+pub(crate) fn distribution_request(image: &str, auth: Option<&RegistryAuth>) -> Result<Request, ApiError> {
     let mut request = Request::builder().uri(format!("/distribution/{image}/json"));
     if let Some(auth) = auth {
         let json = serde_json::to_vec(auth).map_err(|error| ApiError::internal(error.to_string()))?;
@@ -82,7 +81,11 @@ pub(crate) fn question(image: &str, auth: Option<&RegistryAuth>) -> Result<Reque
 
 impl Api {
     /// Encrypts the registry credentials of a service; `None` if they are empty.
-    pub(crate) async fn seal(&self, id: ServiceId, auth: &RegistryAuth) -> Result<Option<Sealed>, ApiError> {
+    pub(crate) async fn seal_credentials(
+        &self,
+        id: ServiceId,
+        auth: &RegistryAuth,
+    ) -> Result<Option<Sealed>, ApiError> {
         if auth.is_empty() {
             return Ok(None);
         }
@@ -98,9 +101,9 @@ pub(crate) async fn distribution(
     headers: HeaderMap,
 ) -> Result<Json<Value>, ApiError> {
     let Some(name) = path.strip_suffix("/json") else {
-        return Err(ApiError::unsupported(&format!("this question to a registry (GET /distribution/{path})")));
+        return Err(ApiError::unsupported(&format!("this registry query (GET /distribution/{path})")));
     };
-    let login = login(&headers)?;
+    let login = auth_header(&headers)?;
     let resolved = api.backend.inventory().await?.resolve(name, login.auth.as_ref()).await?;
     let descriptor = resolved.descriptor;
     Ok(Json(json!({
@@ -113,7 +116,7 @@ pub(crate) async fn distribution(
 pub(crate) async fn log_in(State(api): State<Api>, body: String) -> Result<Json<Value>, ApiError> {
     let body = Zeroizing::new(body);
     // The parser's own error could quote a password.
-    let auth: RegistryAuth = query::body(&body)
+    let auth: RegistryAuth = query::json_body(&body)
         .map_err(|_| ApiError::invalid("invalid JSON: expected an object with username, password and serveraddress"))?;
     api.backend.inventory().await?.log_in(&auth).await?;
     Ok(Json(json!({"Status": "Login Succeeded", "IdentityToken": ""})))
@@ -139,17 +142,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credentials_are_read_and_never_repeated() {
+    fn credentials_are_parsed_and_never_echoed() {
         let read = |value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(HEADER, value.parse().unwrap());
-            login(&headers)
+            auth_header(&headers)
         };
         for value in ["", "e30=", "bnVsbA=="] {
             let login = read(value).unwrap();
             assert!(login.auth.is_none_or(|auth| auth.is_empty()) && login.warning.is_none(), "{value}");
         }
-        assert_eq!(login(&HeaderMap::new()), Ok(Login::default()));
+        assert_eq!(auth_header(&HeaderMap::new()), Ok(AuthHeader::default()));
         let json = r#"{"username":"u??>","password":"hidden"}"#;
         for engine in [
             &base64::engine::general_purpose::URL_SAFE,

@@ -1,7 +1,4 @@
-//! API routes for named volumes.
-//!
-//! This module answers Docker's own requests, which concern the volumes of this node, if no Docker engine does. The
-//! submodules serve shoal's requests for the volumes of all nodes, and move volumes between nodes.
+//! `docker volume`: lists, creates, inspects, removes and prunes the volumes of this node.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +11,7 @@ use shoal_containers::driver::volumes::{LABEL_ANONYMOUS, VolumeRemoval, VolumeSe
 
 use super::prune;
 use crate::server::filters::Filters;
-use crate::server::query::{self, is_on};
+use crate::server::query::{self, is_true};
 use crate::{Api, ApiError, render};
 
 /// The supported filter keys of listings.
@@ -28,13 +25,13 @@ pub(crate) struct ListQuery {
 /// `GET /volumes`.
 pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Json<Value>, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
-    let keeper = api.backend.volumes().await?;
-    let mut volumes = keeper.volumes(false).await?;
-    let users = if filters.values("dangling").is_empty() { Vec::new() } else { keeper.volume_users().await? };
+    let store = api.backend.volumes().await?;
+    let mut volumes = store.volumes(false).await?;
+    let users = if filters.values("dangling").is_empty() { Vec::new() } else { store.volume_users().await? };
     volumes.retain(|volume| {
         let is_used = users.iter().any(|user| user.volumes.contains(&volume.name));
         filters.matches("name", &volume.name)
-            && filters.any("dangling", |dangling| is_on(Some(dangling)) != is_used)
+            && filters.any("dangling", |dangling| is_true(Some(dangling)) != is_used)
             && filters.any("driver", |driver| driver == "local")
             && filters.labels("label", &volume.settings.labels)
     });
@@ -55,19 +52,19 @@ pub(crate) struct RemoveQuery {
     force: Option<String>,
 }
 
-/// `DELETE /volumes/{name}`. With `force=1`, a missing volume is no error.
+/// `DELETE /volumes/{name}`. With `force=1`, a missing volume is not an error.
 pub(crate) async fn remove(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<RemoveQuery>,
 ) -> Result<StatusCode, ApiError> {
-    remove_here(&api, &name, is_on(query.force.as_deref())).await
+    remove_local(&api, &name, is_true(query.force.as_deref())).await
 }
 
-pub(crate) async fn remove_here(api: &Api, name: &str, may_be_missing: bool) -> Result<StatusCode, ApiError> {
+pub(crate) async fn remove_local(api: &Api, name: &str, may_be_missing: bool) -> Result<StatusCode, ApiError> {
     match api.backend.volumes().await?.remove_volume(name).await? {
         VolumeRemoval::Removed => {
-            api.tell_of_volume("destroy", name);
+            api.emit_volume_event("destroy", name);
             Ok(StatusCode::NO_CONTENT)
         }
         VolumeRemoval::Missing if may_be_missing => Ok(StatusCode::NO_CONTENT),
@@ -81,7 +78,7 @@ pub(crate) async fn remove_here(api: &Api, name: &str, may_be_missing: bool) -> 
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Creation {
+struct CreateRequest {
     name: String,
     driver: String,
     driver_opts: BTreeMap<String, String>,
@@ -90,18 +87,18 @@ struct Creation {
 
 /// `POST /volumes/create`. Without a name in the request, the volume is named with 64 random hexadecimal digits.
 pub(crate) async fn create(State(api): State<Api>, body: String) -> Result<(StatusCode, Json<Value>), ApiError> {
-    let wanted: Creation = query::body(&body)?;
-    if !matches!(&*wanted.driver, "" | "local") {
+    let request: CreateRequest = query::json_body(&body)?;
+    if !matches!(&*request.driver, "" | "local") {
         let message =
-            format!("create {}: error looking up volume plugin {}: plugin not found", wanted.name, wanted.driver);
+            format!("create {}: error looking up volume plugin {}: plugin not found", request.name, request.driver);
         return Err(ApiError::new(StatusCode::NOT_FOUND, message));
     }
-    let mut settings = VolumeSettings { labels: wanted.labels, options: wanted.driver_opts };
-    settings.labels.extend(wanted.name.is_empty().then(|| (LABEL_ANONYMOUS.to_owned(), String::new())));
-    let made_up = || hex::encode(rand::random::<[u8; 32]>());
-    let name = if wanted.name.is_empty() { made_up() } else { wanted.name };
+    let mut settings = VolumeSettings { labels: request.labels, options: request.driver_opts };
+    settings.labels.extend(request.name.is_empty().then(|| (LABEL_ANONYMOUS.to_owned(), String::new())));
+    let random_name = || hex::encode(rand::random::<[u8; 32]>());
+    let name = if request.name.is_empty() { random_name() } else { request.name };
     let volume = api.backend.volumes().await?.create_volume(&name, &settings).await?;
-    api.tell_of_volume("create", &name);
+    api.emit_volume_event("create", &name);
     Ok((StatusCode::CREATED, Json(render::volume(&volume, None))))
 }
 
@@ -109,9 +106,9 @@ pub(crate) async fn create(State(api): State<Api>, body: String) -> Result<(Stat
 /// `all=true`.
 pub(crate) async fn prune(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Json<Value>, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &["all", "label", "label!"])?;
-    let takes_named = !filters.values("all").is_empty() && filters.any("all", |all| is_on(Some(all)));
+    let takes_named = !filters.values("all").is_empty() && filters.any("all", |all| is_true(Some(all)));
     let volumes = api.backend.volumes().await?;
-    let is_chosen = prune::chooser(&filters, api.backend.now())?;
+    let is_chosen = prune::predicate(&filters, api.backend.now())?;
     let mut removed = Vec::new();
     let mut bytes = 0;
     for volume in volumes.volumes(false).await? {
@@ -123,7 +120,7 @@ pub(crate) async fn prune(State(api): State<Api>, Query(query): Query<ListQuery>
         let measured = tokio::task::spawn_blocking(|| volume.measured()).await;
         if volumes.remove_volume(&name).await? == VolumeRemoval::Removed {
             bytes += measured.ok().and_then(|volume| volume.ok()?.bytes).unwrap_or_default();
-            api.tell_of_volume("destroy", &name);
+            api.emit_volume_event("destroy", &name);
             removed.push(name);
         }
     }

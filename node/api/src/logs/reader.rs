@@ -1,4 +1,4 @@
-//! The output of one task, read from this node or the task's node, and read again after an interruption.
+//! Reads the log of one task, locally or from the task's node, and reconnects after an interruption.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -12,35 +12,35 @@ use shoal_containers::driver::{LOG_GAP, LogLine, LogQuery, LogStream};
 use shoal_protocol::{NodeId, WallTime};
 use tokio::sync::Semaphore;
 
-use super::resume::{Last, Progress, Standing, Step};
-use super::{FORWARDED, Wanted};
+use super::resume::{Cursor, ReadOutcome, Step, TaskStatus};
+use super::{FORWARDED, LogOptions};
 use crate::error::read_refusal;
 use crate::server::frames::{self, Frames};
 use crate::snapshot::TaskView;
 use crate::{Api, ApiError};
 
 /// Timeout for another node to begin its response and, unless the output is followed, for each line.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A task's lines, with their details in front, or the reason why they end.
 pub(super) type Lines = BoxStream<'static, Result<LogLine, String>>;
 
-/// What the outputs of one request share.
-pub(super) struct Collection {
+/// The state that the readers of one request share.
+pub(super) struct ReaderGroup {
     /// Limits how many outputs are opened at the same time.
-    room: Semaphore,
-    /// The first reason for which output is missing for good.
+    open_permits: Semaphore,
+    /// The first reason why output is permanently missing.
     missing: OnceLock<String>,
 }
 
-impl Collection {
+impl ReaderGroup {
     pub(super) fn new(opened_max: usize) -> Arc<Self> {
-        Arc::new(Self { room: Semaphore::new(opened_max), missing: OnceLock::new() })
+        Arc::new(Self { open_permits: Semaphore::new(opened_max), missing: OnceLock::new() })
     }
 
     /// Ends the frames with an error if output was missing, so that clients do not end with status 0. Source: SwarmKit,
-    /// `logbroker`, whose words begin it.
-    pub(super) fn checked(self: Arc<Self>, frames: Frames) -> Frames {
+    /// `logbroker`, for the prefix of the message.
+    pub(super) fn fail_if_incomplete(self: Arc<Self>, frames: Frames) -> Frames {
         let verdict = async move { self.missing.get().map(|reason| Ok(incomplete(reason))) };
         frames.chain(stream::once(verdict).filter_map(std::future::ready)).boxed()
     }
@@ -50,14 +50,14 @@ fn incomplete(reason: &str) -> Bytes {
     frames::system_error(&format!("incomplete log stream: {reason}"))
 }
 
-/// The output of one task, with the state of reading it.
-pub(super) struct Output {
+/// The reader of one task's log.
+pub(super) struct LogReader {
     api: Api,
     me: NodeId,
     task: TaskView,
-    wanted: Wanted,
-    collection: Arc<Collection>,
-    progress: Progress,
+    options: LogOptions,
+    group: Arc<ReaderGroup>,
+    cursor: Cursor,
     state: State,
 }
 
@@ -65,103 +65,105 @@ enum State {
     /// Lines are being read since this time.
     Reading(Lines, WallTime),
     /// The next step has to be decided.
-    Idle(Last),
-    /// The task is looked up again after this pause.
+    Idle(ReadOutcome),
+    /// The task is looked up again after this delay.
     Waiting(Duration),
     /// The task's node has refused its output, for this reason.
     Refused(String),
     Ended,
 }
 
-impl Output {
-    /// Creates the output of a task; nothing is read yet.
-    pub(super) fn new(api: Api, me: NodeId, task: TaskView, wanted: Wanted, collection: Arc<Collection>) -> Self {
-        let progress = Progress::new(wanted.query);
-        Self { api, me, task, wanted, collection, progress, state: State::Idle(Last::Nothing) }
+impl LogReader {
+    /// Creates the reader; nothing is read yet.
+    pub(super) fn new(api: Api, me: NodeId, task: TaskView, options: LogOptions, group: Arc<ReaderGroup>) -> Self {
+        let cursor = Cursor::new(options.query);
+        Self { api, me, task, options, group, cursor, state: State::Idle(ReadOutcome::NotAttempted) }
     }
 
     /// Opens the output, so that an error becomes the status of the response.
-    pub(super) async fn begun(mut self) -> Result<Self, ApiError> {
+    pub(super) async fn open_eagerly(mut self) -> Result<Self, ApiError> {
         if self.task.task.node.is_some() && !self.task.node_down {
-            self.state = self.begin().await?;
+            self.state = self.open().await?;
         }
         Ok(self)
     }
 
     /// Returns the stream of lines for the client.
     pub(super) fn frames(self) -> Frames {
-        stream::unfold(self, |mut output| async move {
-            let frame = output.next().await?;
-            Some((Ok(frame), output))
+        stream::unfold(self, |mut reader| async move {
+            let frame = reader.next().await?;
+            Some((Ok(frame), reader))
         })
         .boxed()
     }
 
     async fn next(&mut self) -> Option<Bytes> {
         loop {
-            let last = match &mut self.state {
-                State::Reading(lines, begun) => match next_line(lines, self.wanted.query).await {
-                    Next::Line(line) if self.progress.admit(&line) => {
+            let outcome = match &mut self.state {
+                State::Reading(lines, opened_at) => match next_line(lines, self.options.query).await {
+                    Next::Line(line) if self.cursor.admit(&line) => {
                         if line.stream == LogStream::Stderr && line.bytes.ends_with(LOG_GAP.as_bytes()) {
-                            self.collection.missing.get_or_init(|| "output was rotated away".to_owned());
+                            self.group.missing.get_or_init(|| "output was rotated away".to_owned());
                         }
-                        return Some(render(&line, self.wanted));
+                        return Some(render(&line, self.options));
                     }
                     Next::Line(_) => continue,
-                    Next::Break(reason) => {
-                        let lasted = Duration::from_nanos(self.api.backend.now().0.saturating_sub(begun.0));
-                        Last::Break { reason, lasted }
+                    Next::Interrupted(reason) => {
+                        let lasted = Duration::from_nanos(self.api.backend.now().0.saturating_sub(opened_at.0));
+                        ReadOutcome::Interrupted { reason, lasted }
                     }
-                    Next::End => Last::End,
+                    Next::End => ReadOutcome::End,
                 },
-                State::Idle(last) => std::mem::replace(last, Last::Nothing),
-                State::Waiting(pause) => {
-                    tokio::time::sleep(*pause).await;
+                State::Idle(outcome) => std::mem::replace(outcome, ReadOutcome::NotAttempted),
+                State::Waiting(delay) => {
+                    tokio::time::sleep(*delay).await;
                     self.refresh().await;
                     continue;
                 }
                 // Output that is followed may have no end, so the client learns of this at once.
                 State::Refused(reason) => {
-                    let refusal = incomplete(reason);
+                    let error_frame = incomplete(reason);
                     self.state = State::Ended;
-                    return Some(refusal);
+                    return Some(error_frame);
                 }
                 State::Ended => return None,
             };
-            if let Some(reason) = self.go_on(last).await {
-                let missing = notice_line(&self.task, self.wanted, self.api.backend.now(), &reason);
-                return Some(render(&missing, self.wanted));
+            if let Some(reason) = self.advance(outcome).await {
+                let missing = notice_line(&self.task, self.options, self.api.backend.now(), &reason);
+                return Some(render(&missing, self.options));
             }
         }
     }
 
     /// Takes the next step for a task whose output is not being read. Returns a message for the client, if there is
     /// one.
-    async fn go_on(&mut self, last: Last) -> Option<String> {
-        match self.progress.step(self.standing(), last) {
+    async fn advance(&mut self, outcome: ReadOutcome) -> Option<String> {
+        match self.cursor.step(self.task_status(), outcome) {
             Step::Read => {
-                self.state = match self.begin().await {
+                self.state = match self.open().await {
                     Ok(reading) => reading,
-                    Err(error) if error.status == StatusCode::NOT_FOUND => State::Idle(Last::NoContainer),
-                    Err(error) if error.status == StatusCode::FORBIDDEN && self.wanted.query.follow => {
+                    Err(error) if error.status == StatusCode::NOT_FOUND => State::Idle(ReadOutcome::NoContainer),
+                    Err(error) if error.status == StatusCode::FORBIDDEN && self.options.query.follow => {
                         State::Refused(error.message)
                     }
-                    Err(error) => State::Idle(Last::Break { reason: error.message, lasted: Duration::ZERO }),
+                    Err(error) => {
+                        State::Idle(ReadOutcome::Interrupted { reason: error.message, lasted: Duration::ZERO })
+                    }
                 };
                 None
             }
-            Step::Wait { pause, tell } => {
-                self.state = State::Waiting(pause);
-                tell
+            Step::Wait { delay, notice } => {
+                self.state = State::Waiting(delay);
+                notice
             }
-            Step::End { tell } => {
+            Step::End { notice } => {
                 self.state = State::Ended;
-                tell.inspect(|reason| drop(self.collection.missing.set(reason.clone())))
+                notice.inspect(|reason| drop(self.group.missing.set(reason.clone())))
             }
         }
     }
 
-    /// Looks up the present state of the task.
+    /// Looks up the current state of the task.
     async fn refresh(&mut self) {
         match self.api.task(&self.task.task.id.to_string()).await {
             Ok((_, task)) => self.task = task,
@@ -169,22 +171,22 @@ impl Output {
             Err(_) => self.state = State::Ended,
         }
         if !matches!(self.state, State::Ended) {
-            self.state = State::Idle(Last::Nothing);
+            self.state = State::Idle(ReadOutcome::NotAttempted);
         }
     }
 
     /// Returns the state of the task and its node; `None` if the task has no node.
-    fn standing(&self) -> Option<Standing> {
+    fn task_status(&self) -> Option<TaskStatus> {
         let has_ended = self.task.state().is_terminal();
-        self.task.task.node.map(|_| Standing { node_down: self.task.node_down, has_ended })
+        self.task.task.node.map(|_| TaskStatus { node_down: self.task.node_down, has_ended })
     }
 
-    async fn begin(&mut self) -> Result<State, ApiError> {
-        let _permit = self.collection.room.acquire().await;
-        let wanted = Wanted { query: self.progress.query(), ..self.wanted };
-        let lines = self.api.lines(self.me, &self.task, wanted).await?;
+    async fn open(&mut self) -> Result<State, ApiError> {
+        let _permit = self.group.open_permits.acquire().await;
+        let options = LogOptions { query: self.cursor.query(), ..self.options };
+        let lines = self.api.log_lines(self.me, &self.task, options).await?;
         let now = self.api.backend.now();
-        self.progress.begin(now);
+        self.cursor.on_open(now);
         Ok(State::Reading(lines, now))
     }
 }
@@ -192,7 +194,7 @@ impl Output {
 /// The result of reading the next line.
 enum Next {
     Line(LogLine),
-    Break(String),
+    Interrupted(String),
     End,
 }
 
@@ -201,39 +203,39 @@ enum Next {
 async fn next_line(lines: &mut Lines, query: LogQuery) -> Next {
     let line = match query.follow {
         true => Ok(lines.next().await),
-        false => tokio::time::timeout(ANSWER_MAX, lines.next()).await,
+        false => tokio::time::timeout(RESPONSE_TIMEOUT, lines.next()).await,
     };
     match line {
         Ok(Some(Ok(line))) => Next::Line(line),
-        Ok(Some(Err(reason))) => Next::Break(reason),
+        Ok(Some(Err(reason))) => Next::Interrupted(reason),
         Ok(None) => Next::End,
-        Err(_) => Next::Break(format!("no output arrived for {} s", ANSWER_MAX.as_secs())),
+        Err(_) => Next::Interrupted(format!("no output arrived for {} s", RESPONSE_TIMEOUT.as_secs())),
     }
 }
 
 impl Api {
     /// Opens the lines of a task on this node or on the task's node.
-    async fn lines(&self, me: NodeId, task: &TaskView, wanted: Wanted) -> Result<Lines, ApiError> {
+    async fn log_lines(&self, me: NodeId, task: &TaskView, options: LogOptions) -> Result<Lines, ApiError> {
         match task.task.node {
             None => Ok(stream::empty().boxed()),
-            Some(node) if node == me => self.own_lines(task, wanted).await,
+            Some(node) if node == me => self.local_log_lines(task, options).await,
             Some(node) => {
-                let asked = tokio::time::timeout(ANSWER_MAX, self.lines_of(node, task, wanted)).await;
-                asked.unwrap_or_else(|_| {
-                    Err(ApiError::unavailable(format!("its node did not answer for {} s", ANSWER_MAX.as_secs())))
+                let opened = tokio::time::timeout(RESPONSE_TIMEOUT, self.remote_log_lines(node, task, options)).await;
+                opened.unwrap_or_else(|_| {
+                    Err(ApiError::unavailable(format!("its node did not answer for {} s", RESPONSE_TIMEOUT.as_secs())))
                 })
             }
         }
     }
 
     /// Opens the lines of a task of this node.
-    pub(super) async fn own_lines(&self, task: &TaskView, wanted: Wanted) -> Result<Lines, ApiError> {
-        let lines = self.backend.logs(task.task.id, wanted.query).await?;
-        let details = if wanted.details { details(task) } else { String::new() };
+    pub(super) async fn local_log_lines(&self, task: &TaskView, options: LogOptions) -> Result<Lines, ApiError> {
+        let lines = self.backend.logs(task.task.id, options.query).await?;
+        let details = if options.details { details(task) } else { String::new() };
         let lines = lines.filter_map(move |line| {
             let line = match line {
-                Ok(line) if !wanted.wants(line.stream) => None,
-                Ok(line) => Some(Ok(LogLine { bytes: behind(&details, line.bytes), ..line })),
+                Ok(line) if !options.includes(line.stream) => None,
+                Ok(line) => Some(Ok(LogLine { bytes: prepend(&details, line.bytes), ..line })),
                 Err(error) => Some(Err(format!("failed to read: {error}"))),
             };
             std::future::ready(line)
@@ -241,13 +243,13 @@ impl Api {
         Ok(lines.boxed())
     }
 
-    async fn lines_of(&self, node: NodeId, task: &TaskView, wanted: Wanted) -> Result<Lines, ApiError> {
+    async fn remote_log_lines(&self, node: NodeId, task: &TaskView, options: LogOptions) -> Result<Lines, ApiError> {
         // After an interruption, reading continues from the time of the last line. So times are needed even if the user
         // does not want them.
-        let wanted = Wanted { timestamps: true, ..wanted };
+        let options = LogOptions { timestamps: true, ..options };
         let request = Request::builder()
             .method(Method::GET)
-            .uri(format!("/tasks/{}/logs?{}", task.task.id, wanted.to_query()))
+            .uri(format!("/tasks/{}/logs?{}", task.task.id, options.to_query()))
             .header(header::HOST, "shoal")
             .header(FORWARDED, "1")
             .body(Body::empty())
@@ -271,29 +273,29 @@ impl Api {
 }
 
 /// Puts details before the content of a line.
-pub(super) fn behind(details: &str, bytes: Bytes) -> Bytes {
+pub(super) fn prepend(details: &str, bytes: Bytes) -> Bytes {
     if details.is_empty() { bytes } else { [details.as_bytes(), &bytes].concat().into() }
 }
 
 /// Parses a line from another node: a timestamp, a space and the content.
 fn parse(frame: &Bytes) -> Option<LogLine> {
-    let (stream, piece) = frames::unframe(frame)?;
-    let space = piece.iter().position(|byte| *byte == b' ')?;
-    let time = WallTime::parse(std::str::from_utf8(&piece[..space]).ok()?)?;
-    Some(LogLine { stream, time, bytes: piece.slice(space + 1..) })
+    let (stream, payload) = frames::unframe(frame)?;
+    let space = payload.iter().position(|byte| *byte == b' ')?;
+    let time = WallTime::parse(std::str::from_utf8(&payload[..space]).ok()?)?;
+    Some(LogLine { stream, time, bytes: payload.slice(space + 1..) })
 }
 
 /// Renders a line with the parts that the client asked for.
-pub(super) fn render(line: &LogLine, wanted: Wanted) -> Bytes {
-    let time = if wanted.timestamps { format!("{} ", line.time) } else { String::new() };
+pub(super) fn render(line: &LogLine, options: LogOptions) -> Bytes {
+    let time = if options.timestamps { format!("{} ", line.time) } else { String::new() };
     frames::frame(line.stream, &[time.as_bytes(), &line.bytes])
 }
 
 /// Returns a line that says that a part of a task's output is missing. It has details like any other line, because
 /// Docker's client fails without them.
-pub(super) fn notice_line(task: &TaskView, wanted: Wanted, time: WallTime, reason: &str) -> LogLine {
+pub(super) fn notice_line(task: &TaskView, options: LogOptions, time: WallTime, reason: &str) -> LogLine {
     let node = task.task.node.map_or_else(String::new, |node| format!(" on node {node}"));
-    let details = if wanted.details { details(task) } else { String::new() };
+    let details = if options.details { details(task) } else { String::new() };
     let text = format!("{details}shoal: output of task {}{node} is missing: {reason}\n", task.task.id);
     LogLine { stream: LogStream::Stderr, time, bytes: text.into() }
 }
@@ -312,13 +314,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_other_nodes_are_taken_apart() {
+    fn lines_from_peers_are_parsed() {
         let frame = frames::frame(LogStream::Stderr, &[b"2026-11-23T01:51:42.500000000Z a=b  hello \n"]);
         let line = parse(&frame).unwrap();
         assert_eq!((line.stream, line.time), (LogStream::Stderr, WallTime(1_795_398_702_500_000_000)));
         assert_eq!(&line.bytes[..], b"a=b  hello \n");
-        for piece in [&b"hello\n"[..], b"shoal: no\n", b""] {
-            assert_eq!(parse(&frames::frame(LogStream::Stdout, &[piece])), None, "{piece:?}");
+        for payload in [&b"hello\n"[..], b"shoal: no\n", b""] {
+            assert_eq!(parse(&frames::frame(LogStream::Stdout, &[payload])), None, "{payload:?}");
         }
     }
 }

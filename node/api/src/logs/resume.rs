@@ -1,9 +1,9 @@
-//! Decides when the output of one task is opened, waited for, opened again after an interruption, or finished, and
-//! which lines were passed on already.
+//! Resumes the log of a task after an interruption: decides when to retry or stop, and skips lines that were already
+//! sent. Pure.
 //!
 //! Lines have no numbers, only times from the clock of the task's node. So after an interruption lines are requested
-//! from a little before the last one, and as many as were passed on are skipped. That is counted per stream, because
-//! the order between the two streams may differ from one reading to the next.
+//! from a little before the last one, and as many as were sent are skipped. That is counted per stream, because the
+//! order between the two streams may differ from one reading to the next.
 //!
 //! A reader loses or repeats a line only if the task's clock was set back.
 
@@ -13,32 +13,32 @@ use shoal_containers::driver::{LogLine, LogQuery, LogStream};
 use shoal_control::backoff;
 use shoal_protocol::WallTime;
 
-/// Pause before a task that has no container yet is looked up again.
-const NO_CONTAINER_WAIT: Duration = Duration::from_millis(500);
-/// Pause before a task on a failed node is looked up again.
-const DOWN_WAIT: Duration = Duration::from_secs(1);
-/// Pause after a first interruption. After the second one it is a second, and it doubles with each further one.
-const BREAK_WAIT_MIN: Duration = Duration::from_millis(250);
-/// Upper bound on the pause after an interruption. A reading that lasted longer than this resets the count of
+/// Delay before a task that has no container yet is looked up again.
+const NO_CONTAINER_DELAY: Duration = Duration::from_millis(500);
+/// Delay before a task on a failed node is looked up again.
+const NODE_DOWN_DELAY: Duration = Duration::from_secs(1);
+/// Backoff after a first interruption. After the second one it is a second, and it doubles with each further one.
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+/// Upper bound on the delay after an interruption. A reading that lasted longer than this resets the count of
 /// interruptions.
-const BREAK_WAIT_MAX: Duration = Duration::from_secs(5);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// Number of interruptions in a row after which reading ends with the reason in the output: about five minutes.
-const BREAKS_MAX: u32 = 60;
+const INTERRUPTIONS_MAX: u32 = 60;
 /// Time before the last line from which lines are requested again: older lines of the other stream may not have been
 /// read yet.
 const OVERLAP_NANOS: u64 = 2_000_000_000;
 
 /// The outcome of the last attempt to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Last {
-    /// There was no attempt, or the pause after it is over.
-    Nothing,
+pub(super) enum ReadOutcome {
+    /// There was no attempt, or the delay after it is over.
+    NotAttempted,
     /// Everything was read; if the output is followed, the container has ended.
     End,
     /// The task has no container.
     NoContainer,
     /// Reading failed, at the beginning or later.
-    Break {
+    Interrupted {
         /// The cause, for users.
         reason: String,
         /// Time for which lines could be read.
@@ -48,7 +48,7 @@ pub(super) enum Last {
 
 /// The state of a task whose output is not being read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Standing {
+pub(super) struct TaskStatus {
     /// True if the task's node has failed.
     pub(super) node_down: bool,
     /// True if the task has reached a final state.
@@ -58,136 +58,138 @@ pub(super) struct Standing {
 /// The next thing to do for a task's output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Request the lines of [`Progress::query`].
+    /// Request the lines of [`Cursor::query`].
     Read,
-    /// Look up the task again after a pause.
+    /// Look up the task again after a delay.
     Wait {
-        /// The length of the pause.
-        pause: Duration,
+        /// The length of the delay.
+        delay: Duration,
         /// A message for the client about missing output; `None` for no message.
-        tell: Option<String>,
+        notice: Option<String>,
     },
     /// Finish the output.
     End {
         /// A message for the client about missing output; `None` for no message.
-        tell: Option<String>,
+        notice: Option<String>,
     },
 }
 
-/// The position up to which one stream was passed on.
+/// The position up to which one stream was sent.
 #[derive(Debug, Clone, Copy)]
-struct Mark {
-    /// Time of the last line that was passed on.
+struct Position {
+    /// Time of the last line that was sent.
     time: WallTime,
-    /// Number of lines with this time that were passed on.
+    /// Number of lines with this time that were sent.
     lines: usize,
-    /// Number of those lines that the present reading still has to skip; `None` once it has passed on a line.
-    leave_out: Option<usize>,
+    /// Number of those lines that the current reading still has to skip; `None` once it has sent a line.
+    to_skip: Option<usize>,
 }
 
-/// The position up to which the output of one task was passed on.
+/// The position up to which the output of one task was sent.
 #[derive(Debug)]
-pub(super) struct Progress {
+pub(super) struct Cursor {
     /// The lines that the user asked for.
-    asked: LogQuery,
+    requested: LogQuery,
     /// Time at which the first reading began, by this node's clock.
-    begun: Option<WallTime>,
-    /// Time of the first line that was passed on.
+    first_opened: Option<WallTime>,
+    /// Time of the first line that was sent.
     first: Option<WallTime>,
-    marks: [Option<Mark>; 2],
-    breaks: u32,
-    has_told: bool,
+    positions: [Option<Position>; 2],
+    interruptions: u32,
+    has_notified: bool,
 }
 
-impl Progress {
+impl Cursor {
     /// Creates the state for output of which nothing was read yet.
-    pub(super) fn new(asked: LogQuery) -> Self {
-        Self { asked, begun: None, first: None, marks: [None; 2], breaks: 0, has_told: false }
+    pub(super) fn new(requested: LogQuery) -> Self {
+        Self { requested, first_opened: None, first: None, positions: [None; 2], interruptions: 0, has_notified: false }
     }
 
     /// Returns the lines to request next.
     pub(super) fn query(&self) -> LogQuery {
-        let from = match (self.first, self.begun, self.asked.tail) {
+        let from = match (self.first, self.first_opened, self.requested.tail) {
             (Some(first), ..) => {
-                let last = self.marks.iter().flatten().map(|mark| mark.time.0).max().unwrap_or_default();
+                let last = self.positions.iter().flatten().map(|position| position.time.0).max().unwrap_or_default();
                 Some(WallTime(last.saturating_sub(OVERLAP_NANOS)).max(first))
             }
             // Earlier lines are not wanted. This node's clock may differ from that of the task's node, but no better
             // time is known.
-            (None, Some(begun), Some(0)) => Some(begun),
-            (None, ..) => return self.asked,
+            (None, Some(first_opened), Some(0)) => Some(first_opened),
+            (None, ..) => return self.requested,
         };
-        LogQuery { tail: None, since: from.max(self.asked.since), follow: self.asked.follow }
+        LogQuery { tail: None, since: from.max(self.requested.since), follow: self.requested.follow }
     }
 
-    /// Records that a reading has begun.
-    pub(super) fn begin(&mut self, now: WallTime) {
-        self.begun.get_or_insert(now);
-        self.has_told = false;
-        for mark in self.marks.iter_mut().flatten() {
+    /// Records that the log was opened.
+    pub(super) fn on_open(&mut self, now: WallTime) {
+        self.first_opened.get_or_insert(now);
+        self.has_notified = false;
+        for position in self.positions.iter_mut().flatten() {
             // With `tail`, lines before the first one may have had the same time, so all lines with that time are
             // skipped.
-            let is_cut = self.asked.tail.is_some() && Some(mark.time) == self.first;
-            mark.leave_out = Some(if is_cut { usize::MAX } else { mark.lines });
+            let is_cut = self.requested.tail.is_some() && Some(position.time) == self.first;
+            position.to_skip = Some(if is_cut { usize::MAX } else { position.lines });
         }
     }
 
-    /// Returns true if a line is new and has to be passed on; records that it is.
+    /// Returns true if a line is new and has to be sent; records that it is.
     pub(super) fn admit(&mut self, line: &LogLine) -> bool {
-        let mark = match line.stream {
-            LogStream::Stdout => &mut self.marks[0],
-            LogStream::Stderr => &mut self.marks[1],
+        let position = match line.stream {
+            LogStream::Stdout => &mut self.positions[0],
+            LogStream::Stderr => &mut self.positions[1],
         };
-        if let Some(Mark { time, leave_out: Some(left), .. }) = mark
+        if let Some(Position { time, to_skip: Some(left), .. }) = position
             && (line.time < *time || line.time == *time && *left > 0)
         {
             *left -= usize::from(line.time == *time);
             return false;
         }
-        let lines = mark.filter(|mark| mark.time == line.time).map_or(0, |mark| mark.lines) + 1;
-        *mark = Some(Mark { time: line.time, lines, leave_out: None });
+        let lines = position.filter(|position| position.time == line.time).map_or(0, |position| position.lines) + 1;
+        *position = Some(Position { time: line.time, lines, to_skip: None });
         self.first.get_or_insert(line.time);
         true
     }
 
     /// Decides the next step after the last reading ended with `last`. `task` is `None` if the task is no longer known.
-    pub(super) fn step(&mut self, task: Option<Standing>, last: Last) -> Step {
-        let Some(task) = task else { return Step::End { tell: None } };
+    pub(super) fn step(&mut self, task: Option<TaskStatus>, last: ReadOutcome) -> Step {
+        let Some(task) = task else { return Step::End { notice: None } };
         match last {
-            Last::End => Step::End { tell: None },
-            Last::Nothing | Last::Break { .. } | Last::NoContainer if task.node_down => {
+            ReadOutcome::End => Step::End { notice: None },
+            ReadOutcome::NotAttempted | ReadOutcome::Interrupted { .. } | ReadOutcome::NoContainer
+                if task.node_down =>
+            {
                 let reason = "its node is down".to_owned();
-                if self.asked.follow {
-                    Step::Wait { pause: DOWN_WAIT, tell: self.tell_once(reason) }
+                if self.requested.follow {
+                    Step::Wait { delay: NODE_DOWN_DELAY, notice: self.notify_once(reason) }
                 } else {
-                    Step::End { tell: Some(reason) }
+                    Step::End { notice: Some(reason) }
                 }
             }
-            Last::Nothing => Step::Read,
-            Last::NoContainer if task.has_ended || !self.asked.follow => Step::End { tell: None },
-            Last::NoContainer => {
+            ReadOutcome::NotAttempted => Step::Read,
+            ReadOutcome::NoContainer if task.has_ended || !self.requested.follow => Step::End { notice: None },
+            ReadOutcome::NoContainer => {
                 // There was no output yet, so all later output is new.
-                self.asked.tail = None;
-                Step::Wait { pause: NO_CONTAINER_WAIT, tell: None }
+                self.requested.tail = None;
+                Step::Wait { delay: NO_CONTAINER_DELAY, notice: None }
             }
-            Last::Break { reason, .. } if !self.asked.follow => Step::End { tell: Some(reason) },
-            Last::Break { reason, lasted } => {
-                self.breaks = if lasted > BREAK_WAIT_MAX { 1 } else { self.breaks + 1 };
-                match self.breaks {
-                    BREAKS_MAX.. => Step::End { tell: Some(reason) },
+            ReadOutcome::Interrupted { reason, .. } if !self.requested.follow => Step::End { notice: Some(reason) },
+            ReadOutcome::Interrupted { reason, lasted } => {
+                self.interruptions = if lasted > BACKOFF_MAX { 1 } else { self.interruptions + 1 };
+                match self.interruptions {
+                    INTERRUPTIONS_MAX.. => Step::End { notice: Some(reason) },
                     // A short interruption is not reported.
-                    0 | 1 => Step::Wait { pause: BREAK_WAIT_MIN, tell: None },
-                    breaks => {
-                        let pause = backoff::exponential(BREAK_WAIT_MIN, BREAK_WAIT_MAX, breaks);
-                        Step::Wait { pause, tell: self.tell_once(reason) }
+                    0 | 1 => Step::Wait { delay: BACKOFF_MIN, notice: None },
+                    interruptions => {
+                        let delay = backoff::exponential(BACKOFF_MIN, BACKOFF_MAX, interruptions);
+                        Step::Wait { delay, notice: self.notify_once(reason) }
                     }
                 }
             }
         }
     }
 
-    fn tell_once(&mut self, reason: String) -> Option<String> {
-        (!std::mem::replace(&mut self.has_told, true)).then_some(reason)
+    fn notify_once(&mut self, reason: String) -> Option<String> {
+        (!std::mem::replace(&mut self.has_notified, true)).then_some(reason)
     }
 }
 
@@ -203,24 +205,24 @@ mod tests {
         LogQuery { tail, since: since.map(WallTime), follow: true }
     }
 
-    /// Reads a log as a driver returns it, at most `most` lines, and returns what is passed on.
-    fn read(progress: &mut Progress, log: &[(LogStream, u64, &str)], most: usize) -> String {
-        let query = progress.query();
-        progress.begin(WallTime(50 * SECOND));
+    /// Reads a log as a driver returns it, at most `limit` lines, and returns what is sent.
+    fn read(cursor: &mut Cursor, log: &[(LogStream, u64, &str)], limit: usize) -> String {
+        let query = cursor.query();
+        cursor.on_open(WallTime(50 * SECOND));
         let since = |(_, time, _): &&(LogStream, u64, &str)| query.since.is_none_or(|since| *time >= since.0);
-        let fitting: Vec<_> = log.iter().filter(since).collect();
-        let tail = query.tail.unwrap_or(fitting.len()).min(fitting.len());
-        let lines = fitting[fitting.len() - tail..].iter().map(|(stream, time, text)| LogLine {
+        let matching: Vec<_> = log.iter().filter(since).collect();
+        let tail = query.tail.unwrap_or(matching.len()).min(matching.len());
+        let lines = matching[matching.len() - tail..].iter().map(|(stream, time, text)| LogLine {
             stream: *stream,
             time: WallTime(*time),
             bytes: Bytes::copy_from_slice(text.as_bytes()),
         });
-        let passed = lines.filter(|line| progress.admit(line)).take(most);
+        let passed = lines.filter(|line| cursor.admit(line)).take(limit);
         passed.map(|line| String::from_utf8_lossy(&line.bytes).into_owned()).collect()
     }
 
     #[test]
-    fn a_break_anywhere_costs_and_repeats_no_line() {
+    fn an_interruption_neither_loses_nor_repeats_a_line() {
         use LogStream::{Stderr, Stdout};
         let log = [
             (Stdout, 60 * SECOND, "a"),
@@ -234,10 +236,10 @@ mod tests {
         ];
         for first in 0..=log.len() {
             for second in 0..=log.len() {
-                let mut progress = Progress::new(query(None, None));
-                let mut all = read(&mut progress, &log[..log.len() - 1], first);
-                all += &read(&mut progress, &log[..log.len() - 1], second);
-                all += &read(&mut progress, &log, usize::MAX);
+                let mut cursor = Cursor::new(query(None, None));
+                let mut all = read(&mut cursor, &log[..log.len() - 1], first);
+                all += &read(&mut cursor, &log[..log.len() - 1], second);
+                all += &read(&mut cursor, &log, usize::MAX);
                 let mut letters: Vec<char> = all.chars().collect();
                 letters.sort_unstable();
                 assert_eq!(letters, ['a', 'b', 'c', 'd', 'e', 'f', 'g', 'h'], "{first} {second}: {all}");
@@ -246,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_the_user_excluded_do_not_come_after_a_break() {
+    fn excluded_lines_stay_excluded_after_an_interruption() {
         use LogStream::{Stderr, Stdout};
         let log = [
             (Stdout, 60 * SECOND, "a"),
@@ -262,84 +264,84 @@ mod tests {
             (None, Some(61 * SECOND), "cd", "e"),
             (None, Some(62 * SECOND), "", "e"),
         ] {
-            let mut progress = Progress::new(query(tail, since));
-            assert_eq!(read(&mut progress, &log[..4], usize::MAX), first, "{tail:?} {since:?}");
-            assert_eq!(read(&mut progress, &log, usize::MAX), second, "{tail:?} {since:?}");
-            assert_eq!(read(&mut progress, &log, usize::MAX), "", "{tail:?} {since:?}");
+            let mut cursor = Cursor::new(query(tail, since));
+            assert_eq!(read(&mut cursor, &log[..4], usize::MAX), first, "{tail:?} {since:?}");
+            assert_eq!(read(&mut cursor, &log, usize::MAX), second, "{tail:?} {since:?}");
+            assert_eq!(read(&mut cursor, &log, usize::MAX), "", "{tail:?} {since:?}");
         }
     }
 
     #[test]
-    fn little_is_asked_for_again() {
-        let mut progress = Progress::new(query(Some(7), Some(3)));
-        assert_eq!(progress.query(), query(Some(7), Some(3)), "nothing was answered");
-        progress.begin(WallTime(9));
-        assert_eq!(progress.query(), query(Some(7), Some(3)), "none of the last lines came");
-        let mut from_now = Progress::new(query(Some(0), None));
-        from_now.begin(WallTime(9));
+    fn resuming_requests_only_the_overlap() {
+        let mut cursor = Cursor::new(query(Some(7), Some(3)));
+        assert_eq!(cursor.query(), query(Some(7), Some(3)), "nothing was answered");
+        cursor.on_open(WallTime(9));
+        assert_eq!(cursor.query(), query(Some(7), Some(3)), "none of the last lines came");
+        let mut from_now = Cursor::new(query(Some(0), None));
+        from_now.on_open(WallTime(9));
         assert_eq!(from_now.query(), query(None, Some(9)), "what there was was not wanted");
         let line = |time| LogLine { stream: LogStream::Stdout, time: WallTime(time), bytes: Bytes::new() };
-        assert!(progress.admit(&line(SECOND)));
-        assert_eq!(progress.query(), query(None, Some(SECOND)), "nothing before the first line");
-        assert!(progress.admit(&line(9 * SECOND)));
-        assert_eq!(progress.query(), query(None, Some(7 * SECOND)));
+        assert!(cursor.admit(&line(SECOND)));
+        assert_eq!(cursor.query(), query(None, Some(SECOND)), "nothing before the first line");
+        assert!(cursor.admit(&line(9 * SECOND)));
+        assert_eq!(cursor.query(), query(None, Some(7 * SECOND)));
     }
 
     #[test]
-    fn readings_begin_wait_and_end() {
-        use Last::{Break, End, NoContainer, Nothing};
-        let well = Standing { node_down: false, has_ended: false };
-        let down = Standing { node_down: true, ..well };
-        let ended = Standing { has_ended: true, ..well };
-        let broke = || Break { reason: "why".to_owned(), lasted: Duration::ZERO };
-        let end = |tell: Option<&str>| Step::End { tell: tell.map(str::to_owned) };
-        let wait = |pause, tell: Option<&str>| Step::Wait { pause, tell: tell.map(str::to_owned) };
+    fn each_outcome_leads_to_read_wait_or_end() {
+        use ReadOutcome::{End, Interrupted, NoContainer, NotAttempted};
+        let healthy = TaskStatus { node_down: false, has_ended: false };
+        let down = TaskStatus { node_down: true, ..healthy };
+        let ended = TaskStatus { has_ended: true, ..healthy };
+        let interrupted = || Interrupted { reason: "why".to_owned(), lasted: Duration::ZERO };
+        let end = |notice: Option<&str>| Step::End { notice: notice.map(str::to_owned) };
+        let wait = |delay, notice: Option<&str>| Step::Wait { delay, notice: notice.map(str::to_owned) };
         let away = "its node is down";
         for (name, follow, task, last, want) in [
-            ("a task is read", true, Some(well), Nothing, Step::Read),
-            ("and so is one that has ended", true, Some(ended), Nothing, Step::Read),
-            ("its end is the end", true, Some(well), End, end(None)),
+            ("a task is read", true, Some(healthy), NotAttempted, Step::Read),
+            ("and so is one that has ended", true, Some(ended), NotAttempted, Step::Read),
+            ("the end of the log ends the reader", true, Some(healthy), End, end(None)),
             ("whatever became of its node", true, Some(down), End, end(None)),
-            ("a task that is gone is not waited for", true, None, broke(), end(None)),
-            ("its container may come", true, Some(well), NoContainer, wait(NO_CONTAINER_WAIT, None)),
+            ("a task that is gone is not waited for", true, None, interrupted(), end(None)),
+            ("its container may come", true, Some(healthy), NoContainer, wait(NO_CONTAINER_DELAY, None)),
             ("but not after its end", true, Some(ended), NoContainer, end(None)),
-            ("its node may come back", true, Some(down), broke(), wait(DOWN_WAIT, Some(away))),
-            ("a first break is not told", true, Some(well), broke(), wait(BREAK_WAIT_MIN, None)),
-            ("once is once", false, Some(well), Nothing, Step::Read),
-            ("and waits for no node", false, Some(down), Nothing, end(Some(away))),
-            ("for no container", false, Some(well), NoContainer, end(None)),
-            ("and after no break", false, Some(well), broke(), end(Some("why"))),
+            ("its node may come back", true, Some(down), interrupted(), wait(NODE_DOWN_DELAY, Some(away))),
+            ("a first interruption is not reported", true, Some(healthy), interrupted(), wait(BACKOFF_MIN, None)),
+            ("without follow it is read once", false, Some(healthy), NotAttempted, Step::Read),
+            ("and waits for no node", false, Some(down), NotAttempted, end(Some(away))),
+            ("for no container", false, Some(healthy), NoContainer, end(None)),
+            ("and does not retry", false, Some(healthy), interrupted(), end(Some("why"))),
         ] {
-            let mut progress = Progress::new(LogQuery { follow, ..LogQuery::default() });
-            assert_eq!(progress.step(task, last), want, "{name}");
+            let mut cursor = Cursor::new(LogQuery { follow, ..LogQuery::default() });
+            assert_eq!(cursor.step(task, last), want, "{name}");
         }
     }
 
     #[test]
     fn a_broken_stream_warns_once_and_gives_up_at_last() {
-        let well = Some(Standing { node_down: false, has_ended: false });
-        let broke = |lasted| Last::Break { reason: "why".to_owned(), lasted };
-        let mut progress = Progress::new(query(None, None));
+        let healthy = Some(TaskStatus { node_down: false, has_ended: false });
+        let interrupted = |lasted| ReadOutcome::Interrupted { reason: "why".to_owned(), lasted };
+        let mut cursor = Cursor::new(query(None, None));
         let mut notices = 0;
         let mut waited = Duration::ZERO;
         let steps = loop {
-            match progress.step(well, broke(Duration::ZERO)) {
-                Step::Wait { pause, tell } => {
-                    assert!(pause <= BREAK_WAIT_MAX);
-                    waited += pause;
-                    notices += usize::from(tell.is_some());
+            match cursor.step(healthy, interrupted(Duration::ZERO)) {
+                Step::Wait { delay, notice } => {
+                    assert!(delay <= BACKOFF_MAX);
+                    waited += delay;
+                    notices += usize::from(notice.is_some());
                 }
-                Step::End { tell } => break tell,
+                Step::End { notice } => break notice,
                 Step::Read => panic!("nothing was waited for"),
             }
         };
         assert_eq!((steps.as_deref(), notices), (Some("why"), 1));
         assert!(waited > Duration::from_secs(240), "{waited:?}");
 
-        let mut progress = Progress::new(query(None, None));
-        for _ in 0..2 * BREAKS_MAX {
-            let step = progress.step(well, broke(BREAK_WAIT_MAX * 2));
-            assert_eq!(step, Step::Wait { pause: BREAK_WAIT_MIN, tell: None }, "it was read for long enough");
+        let mut cursor = Cursor::new(query(None, None));
+        for _ in 0..2 * INTERRUPTIONS_MAX {
+            let step = cursor.step(healthy, interrupted(BACKOFF_MAX * 2));
+            assert_eq!(step, Step::Wait { delay: BACKOFF_MIN, notice: None }, "it was read for long enough");
         }
     }
 }

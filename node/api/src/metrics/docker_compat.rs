@@ -1,5 +1,5 @@
-//! The metrics that dashboards for Docker Swarm ask for, under the names that Docker Engine has for them. Sources:
-//! moby, `daemon/internal/metrics`; SwarmKit, `node/node.go` and `manager/metrics`.
+//! Metrics under Docker Engine's names, so that dashboards for Docker Swarm work unchanged. Sources: moby,
+//! `daemon/internal/metrics`; SwarmKit, `node/node.go` and `manager/metrics`.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ const GAUGES: [(&str, &str); 8] = [
 ];
 
 /// The labels of `engine_daemon_engine_info`, each with its field in `/info`.
-const DESCRIPTION: [(&str, &str); 7] = [
+const INFO_LABELS: [(&str, &str); 7] = [
     ("architecture", "Architecture"),
     ("daemon_id", "ID"),
     ("graphdriver", "Driver"),
@@ -39,16 +39,16 @@ const DESCRIPTION: [(&str, &str); 7] = [
 ];
 
 #[derive(Default)]
-pub(super) struct Dashboards {
+pub(super) struct DockerMetrics {
     /// In the order of [`GAUGES`].
     gauges: [Family<Labels, Count>; GAUGES.len()],
     checks: Counter,
     failed_checks: Counter,
-    /// The checks of each container that are counted; `None` before the first look.
+    /// The health check totals of each container at the previous scrape; `None` before the first one.
     counted: Mutex<Option<BTreeMap<String, CheckTotals>>>,
 }
 
-impl Dashboards {
+impl DockerMetrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let all = Self::default();
         for ((name, help), gauge) in GAUGES.into_iter().zip(&all.gauges) {
@@ -59,17 +59,17 @@ impl Dashboards {
         all
     }
 
-    /// Sets the gauges from the answers to `/info` and `/shoal/status`.
+    /// Sets the gauges from the responses to `/info` and `/shoal/status`.
     pub(super) fn set(&self, info: &Value, status: &StatusReport) {
         let text = |field: &str| info[field].as_str().unwrap_or_default().to_owned();
         let number = |field: &str| info[field].as_u64().unwrap_or(0);
-        let alone = |value: u64| vec![(Labels::new(), value)];
+        let unlabelled = |value: u64| vec![(Labels::new(), value)];
         let by_state = |(state, value): (&str, u64)| (vec![("state", state.to_owned())], value);
         let me = status.node.to_string();
-        let leads = status.leases.iter().any(|lease| lease.lease == "catalog" && lease.holder == me);
-        // Dashboards add up what all managers say.
+        let is_leader = status.leases.iter().any(|lease| lease.lease == "catalog" && lease.holder == me);
+        // Dashboards sum over all managers, so only the leader reports nodes.
         let nodes =
-            |states: &[NodeState]| status.nodes.iter().filter(|node| leads && states.contains(&node.state)).count();
+            |states: &[NodeState]| status.nodes.iter().filter(|node| is_leader && states.contains(&node.state)).count();
         let nodes = [
             ("ready", nodes(&[NodeState::Ready, NodeState::Suspect])),
             ("down", nodes(&[NodeState::Down])),
@@ -78,13 +78,13 @@ impl Dashboards {
         let containers =
             [("running", "ContainersRunning"), ("paused", "ContainersPaused"), ("stopped", "ContainersStopped")];
         let series: [Vec<(Labels, u64)>; GAUGES.len()] = [
-            vec![(DESCRIPTION.map(|(label, field)| (label, text(field))).into(), 1)],
-            alone(number("NCPU")),
-            alone(number("MemTotal")),
+            vec![(INFO_LABELS.map(|(label, field)| (label, text(field))).into(), 1)],
+            unlabelled(number("NCPU")),
+            unlabelled(number("MemTotal")),
             containers.iter().filter_map(|(state, field)| Some(by_state((state, info[field].as_u64()?)))).collect(),
             vec![(vec![("node_id", me), ("swarm_id", status.cluster.clone())], 1)],
-            alone(u64::from(info["Swarm"]["ControlAvailable"] == true)),
-            alone(u64::from(leads)),
+            unlabelled(u64::from(info["Swarm"]["ControlAvailable"] == true)),
+            unlabelled(u64::from(is_leader)),
             nodes.map(|(state, count)| by_state((state, count as u64))).into(),
         ];
         for (gauge, series) in self.gauges.iter().zip(series) {
@@ -118,8 +118,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_check_since_the_first_look_counts_once() {
-        let dashboards = Dashboards::default();
+    fn each_check_since_the_first_scrape_counts_once() {
+        let metrics = DockerMetrics::default();
         for (containers, want) in [
             (&[("a", 100, 7)][..], (0, 0)),
             (&[("a", 102, 8), ("b", 3, 0)], (5, 1)),
@@ -127,8 +127,8 @@ mod tests {
             (&[("b", 1, 1)], (6, 2)),
         ] {
             let totals = containers.iter().map(|&(name, all, failed)| (name.to_owned(), CheckTotals { all, failed }));
-            dashboards.count_checks(totals.collect());
-            assert_eq!((dashboards.checks.get(), dashboards.failed_checks.get()), want, "{containers:?}");
+            metrics.count_checks(totals.collect());
+            assert_eq!((metrics.checks.get(), metrics.failed_checks.get()), want, "{containers:?}");
         }
     }
 }

@@ -17,34 +17,34 @@ use shoal_protocol::docker_api::TaskUsage;
 use tokio::time::timeout;
 
 use crate::Api;
-use crate::shoal::stats::of_own_tasks;
+use crate::shoal::stats::local_task_usage;
 
 /// Upper bound on tasks with metrics; a node that runs more leaves out the others.
 const TASKS_MAX: usize = 1024;
 
 /// Time that a request waits for new values.
-const PATIENCE: Duration = Duration::from_millis(100);
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(100);
 /// Time that a request waits if the last values are older than [`AGE_MAX`].
-const PATIENCE_MAX: Duration = Duration::from_secs(3);
+const STALE_REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Age up to which the last values may be returned instead of new ones.
 const AGE_MAX: Duration = Duration::from_secs(60);
 
 /// The last measured usage of the tasks. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub(super) struct TaskMetrics {
-    last: Arc<Mutex<Last>>,
+    last: Arc<Mutex<Sample>>,
     /// Held during a measurement, so that there is only one at a time.
-    looking: Arc<tokio::sync::Mutex<()>>,
+    refresh_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Debug, Default)]
-struct Last {
+struct Sample {
     tasks: Vec<TaskUsage>,
     at: Option<Instant>,
 }
 
 impl TaskMetrics {
-    fn last(&self) -> MutexGuard<'_, Last> {
+    fn last(&self) -> MutexGuard<'_, Sample> {
         self.last.lock()
     }
 
@@ -58,14 +58,14 @@ impl TaskMetrics {
         let is_old = self.last().at.is_none_or(|at| at.elapsed() > AGE_MAX);
         let api = api.clone();
         let metrics = self.clone();
-        let look = tokio::spawn(async move {
-            let Ok(_looking) = metrics.looking.try_lock() else { return };
-            if let Ok(mut tasks) = of_own_tasks(&api, me).await {
+        let measurement = tokio::spawn(async move {
+            let Ok(_guard) = metrics.refresh_lock.try_lock() else { return };
+            if let Ok(mut tasks) = local_task_usage(&api, me).await {
                 tasks.truncate(TASKS_MAX);
-                *metrics.last() = Last { tasks, at: Some(Instant::now()) };
+                *metrics.last() = Sample { tasks, at: Some(Instant::now()) };
             }
         });
-        let _ = timeout(if is_old { PATIENCE_MAX } else { PATIENCE }, look).await;
+        let _ = timeout(if is_old { STALE_REFRESH_TIMEOUT } else { REFRESH_TIMEOUT }, measurement).await;
     }
 }
 

@@ -1,5 +1,4 @@
-//! Containers, images and volumes, where no Docker Engine renders them. Source: Docker Engine API v1.50, as Docker
-//! Engine 20.10 answers.
+//! Containers in the format of Docker's API. Source: Docker Engine API v1.50, as Docker Engine 20.10 answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -18,11 +17,11 @@ use shoal_protocol::{WallTime, json};
 use super::network::mac_address;
 
 /// Docker's text for a time that is not set.
-pub const NEVER: &str = "0001-01-01T00:00:00Z";
+pub(crate) const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 
 /// Returns the name that Docker uses for a container's state.
-pub fn container_state(container: &ContainerInfo) -> &'static str {
-    let restarts_after = |code| container.standing.as_ref().is_some_and(|standing| standing.restarts_after(code));
+pub(crate) fn container_state(container: &ContainerInfo) -> &'static str {
+    let restarts_after = |code| container.standing.as_ref().is_some_and(|standalone| standalone.restarts_after(code));
     match container.state {
         ContainerState::Created => "created",
         ContainerState::Running { .. } if container.is_paused => "paused",
@@ -52,7 +51,7 @@ fn status(container: &ContainerInfo, now: WallTime) -> String {
 }
 
 /// Renders a container for a listing.
-pub fn container_summary(container: &ContainerInfo, now: WallTime) -> Value {
+pub(crate) fn container_summary(container: &ContainerInfo, now: WallTime) -> Value {
     let plan = &container.plan;
     let mut summary = json!({
         "Id": container.id,
@@ -82,61 +81,64 @@ pub(crate) fn seconds(moment: WallTime) -> u64 {
 
 /// Joins a program and its arguments as `docker ps` does: arguments with spaces are quoted.
 fn command(args: &[String]) -> String {
-    let quoted = |(place, arg): (usize, &String)| {
-        if place > 0 && arg.contains(' ') { format!("'{arg}'") } else { arg.clone() }
+    let quoted = |(index, arg): (usize, &String)| {
+        if index > 0 && arg.contains(' ') { format!("'{arg}'") } else { arg.clone() }
     };
     args.iter().enumerate().map(quoted).collect::<Vec<_>>().join(" ")
 }
 
-/// Returns the labels without the one that stands for a setting of a standalone container.
+/// Returns the labels, without the internal one that stores `StdinOnce` for a standalone container.
 fn labels(container: &ContainerInfo) -> BTreeMap<&String, &String> {
     container.plan.spec.labels.iter().filter(|(name, _)| container.standing.is_none() || *name != STDIN_ONCE).collect()
 }
 
 /// A port that is published on the node under a known number.
-struct Published {
+struct PublishedPort {
     /// The port in the container, with its protocol.
-    inside: (u16, &'static str),
+    container_port: (u16, &'static str),
     /// `None` for all addresses.
     address: Option<IpAddr>,
     number: u16,
 }
 
-fn published(container: &ContainerInfo) -> Vec<Published> {
-    let of_task = container.plan.host_ports.iter().filter(|port| port.published_port != 0);
-    let of_task = of_task.map(|port| Published {
-        inside: (port.target_port, port.protocol.name()),
+fn published(container: &ContainerInfo) -> Vec<PublishedPort> {
+    let host_ports = container.plan.host_ports.iter().filter(|port| port.published_port != 0);
+    let host_ports = host_ports.map(|port| PublishedPort {
+        container_port: (port.target_port, port.protocol.name()),
         address: None,
         number: port.published_port,
     });
-    let standing = container.standing.iter().filter(|_| matches!(container.state, ContainerState::Running { .. }));
-    let own = standing.flat_map(Standing::published).map(|(wished, port)| Published {
-        inside: (wished.target, wished.transport.name()),
-        address: wished.address.or(Some(Ipv4Addr::UNSPECIFIED.into())),
+    let standalone = container.standing.iter().filter(|_| matches!(container.state, ContainerState::Running { .. }));
+    let bindings = standalone.flat_map(Standing::published).map(|(requested, port)| PublishedPort {
+        container_port: (requested.target, requested.transport.name()),
+        address: requested.address.or(Some(Ipv4Addr::UNSPECIFIED.into())),
         number: port.number,
     });
-    of_task.chain(own).collect()
+    host_ports.chain(bindings).collect()
 }
 
 /// Lists the published ports and, while the container runs, the other ports that it exposes.
 fn port_summaries(container: &ContainerInfo) -> Vec<Value> {
     let published = published(container);
-    let is_on = matches!(container.state, ContainerState::Running { .. });
-    let inside =
-        exposed(container).into_iter().filter(|inside| is_on && !published.iter().any(|port| port.inside == *inside));
-    let inside = inside.map(|(number, kind)| json!({"PrivatePort": number, "Type": kind}));
-    let summary = |Published { inside, address, number }: &Published| {
+    let is_active = matches!(container.state, ContainerState::Running { .. });
+    let unpublished = exposed(container)
+        .into_iter()
+        .filter(|container_port| is_active && !published.iter().any(|port| port.container_port == *container_port));
+    let unpublished = unpublished.map(|(number, kind)| json!({"PrivatePort": number, "Type": kind}));
+    let summary = |PublishedPort { container_port, address, number }: &PublishedPort| {
         let address = address.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-        json!({"IP": address, "PrivatePort": inside.0, "PublicPort": number, "Type": inside.1})
+        json!({"IP": address, "PrivatePort": container_port.0, "PublicPort": number, "Type": container_port.1})
     };
-    published.iter().map(summary).chain(inside).collect()
+    published.iter().map(summary).chain(unpublished).collect()
 }
 
 /// Parses the ports that image and request expose; the protocol defaults to TCP.
 fn exposed(container: &ContainerInfo) -> BTreeSet<(u16, &str)> {
-    let own =
-        container.standing.iter().filter_map(|standing| standing.settings.shown["Config"]["ExposedPorts"].as_object());
-    let all = container.exposed.iter().chain(own.flat_map(Map::keys));
+    let requested = container
+        .standing
+        .iter()
+        .filter_map(|standalone| standalone.settings.shown["Config"]["ExposedPorts"].as_object());
+    let all = container.exposed.iter().chain(requested.flat_map(Map::keys));
     all.filter_map(|port| {
         let (number, kind) = port.split_once('/').unwrap_or((port, "tcp"));
         Some((number.parse().ok()?, kind))
@@ -145,8 +147,10 @@ fn exposed(container: &ContainerInfo) -> BTreeSet<(u16, &str)> {
 }
 
 fn network_mode(container: &ContainerInfo) -> &str {
-    let sent =
-        container.standing.as_ref().and_then(|standing| standing.settings.shown["HostConfig"]["NetworkMode"].as_str());
+    let sent = container
+        .standing
+        .as_ref()
+        .and_then(|standalone| standalone.settings.shown["HostConfig"]["NetworkMode"].as_str());
     if let Some(sent) = sent.filter(|sent| !sent.is_empty()) {
         return sent;
     }
@@ -157,37 +161,42 @@ fn network_mode(container: &ContainerInfo) -> &str {
 }
 
 /// Renders a container's settings in each of its networks, by the name of the network.
-pub fn container_networks(container: &ContainerInfo) -> Map<String, Value> {
+pub(crate) fn container_networks(container: &ContainerInfo) -> Map<String, Value> {
     let network = container.plan.network;
-    let is_on = matches!(container.state, ContainerState::Running { .. }) && network == NodeNetwork::Bridge;
-    let text = |address: String| if is_on { address } else { String::new() };
-    let shown = |id: String, gateway: Ipv4Addr, address: Ipv4Addr, prefix: u8, ipv6: Option<Ipv6Subnet>| {
-        let ipv6 = ipv6.filter(|_| is_on);
+    let is_active = matches!(container.state, ContainerState::Running { .. }) && network == NodeNetwork::Bridge;
+    let text = |address: String| if is_active { address } else { String::new() };
+    let rendered = |id: String, gateway: Ipv4Addr, address: Ipv4Addr, prefix: u8, ipv6: Option<Ipv6Subnet>| {
+        let ipv6 = ipv6.filter(|_| is_active);
         let text6 = |address| ipv6.map_or_else(String::new, |ipv6| ipv6.ipv6_of(address).to_string());
         json!({
             "IPAMConfig": null, "Links": null, "Aliases": null, "NetworkID": id, "EndpointID": "",
             "Gateway": text(gateway.to_string()), "IPAddress": text(address.to_string()),
-            "IPPrefixLen": if is_on { prefix } else { 0 },
+            "IPPrefixLen": if is_active { prefix } else { 0 },
             "IPv6Gateway": text6(gateway), "GlobalIPv6Address": text6(address),
             "GlobalIPv6PrefixLen": ipv6.map_or(0, Ipv6Subnet::prefix), "MacAddress": text(mac_address(address)), "DriverOpts": null,
         })
     };
-    let own = shown(network.id(), container.gateway, container.address, container.prefix, None);
-    let has_own =
-        network != NodeNetwork::Bridge || container.standing.as_ref().is_none_or(|own| own.settings.has_bridge);
-    let mut networks: Map<_, _> = has_own.then(|| (network.name().to_owned(), own)).into_iter().collect();
-    for (index, place) in container.plan.attachments.iter().enumerate() {
-        let mut settings =
-            shown(place.network.to_string(), place.gateway, place.address, place.subnet.prefix(), place.ipv6);
+    let predefined = rendered(network.id(), container.gateway, container.address, container.prefix, None);
+    let has_predefined =
+        network != NodeNetwork::Bridge || container.standing.as_ref().is_none_or(|record| record.settings.has_bridge);
+    let mut networks: Map<_, _> = has_predefined.then(|| (network.name().to_owned(), predefined)).into_iter().collect();
+    for (index, attachment) in container.plan.attachments.iter().enumerate() {
+        let mut settings = rendered(
+            attachment.network.to_string(),
+            attachment.gateway,
+            attachment.address,
+            attachment.subnet.prefix(),
+            attachment.ipv6,
+        );
         if let Some(Endpoint { chosen, aliases, links, .. }) =
-            container.standing.as_ref().and_then(|own| own.endpoints.get(index))
+            container.standing.as_ref().and_then(|record| record.endpoints.get(index))
         {
             settings["IPAMConfig"] = json!(chosen.map(|chosen| json!({"IPv4Address": chosen})));
             let links: Vec<String> = links.iter().map(|(alias, target)| format!("{target}:{alias}")).collect();
             settings["Links"] = json!(Some(links).filter(|links| !links.is_empty()));
             settings["Aliases"] = json!(Some(aliases).filter(|aliases| !aliases.is_empty()));
         }
-        networks.insert(place.name.clone(), settings);
+        networks.insert(attachment.name.clone(), settings);
     }
     networks
 }
@@ -197,35 +206,35 @@ fn mounts(container: &ContainerInfo) -> Vec<Value> {
         container.volumes.get(&mount.target).map_or_else(String::new, |path| path.display().to_string())
     };
     let render = |mount: &Mount| {
-        let mut shown = json!({"Destination": mount.target, "Mode": "", "RW": !mount.read_only, "Propagation": ""});
+        let mut rendered = json!({"Destination": mount.target, "Mode": "", "RW": !mount.read_only, "Propagation": ""});
         match mount.kind {
             MountKind::Bind => {
-                shown["Type"] = json!("bind");
-                shown["Source"] = json!(mount.source);
-                shown["Propagation"] = json!("rprivate");
+                rendered["Type"] = json!("bind");
+                rendered["Source"] = json!(mount.source);
+                rendered["Propagation"] = json!("rprivate");
             }
             MountKind::Volume => {
-                shown["Type"] = json!("volume");
-                shown["Name"] = json!(mount.source);
-                shown["Source"] = json!(path(mount));
-                shown["Driver"] = json!("local");
+                rendered["Type"] = json!("volume");
+                rendered["Name"] = json!(mount.source);
+                rendered["Source"] = json!(path(mount));
+                rendered["Driver"] = json!("local");
             }
             MountKind::Tmpfs => {
-                shown["Type"] = json!("tmpfs");
-                shown["Source"] = json!("");
+                rendered["Type"] = json!("tmpfs");
+                rendered["Source"] = json!("");
             }
             // The driver starts no container with a mount of these kinds.
             MountKind::Unset | MountKind::Npipe | MountKind::Cluster | MountKind::Image => {}
         }
-        shown
+        rendered
     };
     container.plan.spec.mounts.iter().map(render).collect()
 }
 
 /// Renders a container for `inspect`.
-pub fn container(container: &ContainerInfo) -> Value {
+pub(crate) fn container(container: &ContainerInfo) -> Value {
     let plan = &container.plan;
-    let mut shown = json!({
+    let mut rendered = json!({
         "Id": container.id,
         "Created": container.created.to_string(),
         "Path": container.args.first(),
@@ -233,7 +242,7 @@ pub fn container(container: &ContainerInfo) -> Value {
         "State": state(container),
         "Image": container.image_id,
         "Name": format!("/{}", plan.name),
-        "RestartCount": container.standing.as_ref().map_or(0, |standing| standing.restarts),
+        "RestartCount": container.standing.as_ref().map_or(0, |standalone| standalone.restarts),
         "Driver": "overlay",
         "Platform": "linux",
         "MountLabel": "",
@@ -249,29 +258,29 @@ pub fn container(container: &ContainerInfo) -> Value {
         },
     });
     if let Some(sizes) = container.sizes {
-        shown["SizeRw"] = json!(sizes.written_bytes);
-        shown["SizeRootFs"] = json!(sizes.written_bytes + sizes.image_bytes);
+        rendered["SizeRw"] = json!(sizes.written_bytes);
+        rendered["SizeRootFs"] = json!(sizes.written_bytes + sizes.image_bytes);
     }
     for name in ["Gateway", "IPAddress", "IPPrefixLen", "MacAddress"] {
         let none = if name == "IPPrefixLen" { json!(0) } else { json!("") };
-        shown["NetworkSettings"][name] =
-            shown["NetworkSettings"]["Networks"]["bridge"].get(name).map_or(none, Value::clone);
+        rendered["NetworkSettings"][name] =
+            rendered["NetworkSettings"]["Networks"]["bridge"].get(name).map_or(none, Value::clone);
     }
     for part in ["Config", "HostConfig"] {
-        let sent = container.standing.iter().filter_map(|standing| standing.settings.shown[part].as_object());
+        let sent = container.standing.iter().filter_map(|standalone| standalone.settings.shown[part].as_object());
         for (name, value) in sent.flatten().filter(|(name, _)| *name != "NetworkMode") {
             let is_default = name == "LogConfig" && json::is_zero(value);
             if !is_default {
-                shown[part][name] = value.clone();
+                rendered[part][name] = value.clone();
             }
         }
     }
     // Options without a driver are those of the default one.
-    let log_driver = &mut shown["HostConfig"]["LogConfig"]["Type"];
+    let log_driver = &mut rendered["HostConfig"]["LogConfig"]["Type"];
     if json::is_zero(log_driver) {
         *log_driver = json!("json-file");
     }
-    shown
+    rendered
 }
 
 fn state(container: &ContainerInfo) -> Value {
@@ -281,8 +290,8 @@ fn state(container: &ContainerInfo) -> Value {
         ContainerState::Running { pid, started } => (*pid, 0, "", Some(*started), None),
         ContainerState::Exited { code, error, started, ended } => (0, *code, error.as_str(), *started, Some(*ended)),
     };
-    let moment = |moment: Option<WallTime>| moment.map_or_else(|| NEVER.to_owned(), |moment| moment.to_string());
-    let mut shown = json!({
+    let moment = |moment: Option<WallTime>| moment.map_or_else(|| ZERO_TIME.to_owned(), |moment| moment.to_string());
+    let mut rendered = json!({
         "Status": container_state(container),
         "Running": matches!(container_state(container), "running" | "paused" | "restarting"),
         "Paused": container.is_paused,
@@ -296,9 +305,9 @@ fn state(container: &ContainerInfo) -> Value {
         "FinishedAt": moment(finished),
     });
     if let Some(health) = &container.health {
-        shown["Health"] = self::health(health);
+        rendered["Health"] = self::health(health);
     }
-    shown
+    rendered
 }
 
 fn health(health: &ContainerHealth) -> Value {
@@ -319,16 +328,16 @@ fn health(health: &ContainerHealth) -> Value {
 
 /// Renders the container's ports: the published ones and, while it runs, those that its image exposes.
 fn ports(container: &ContainerInfo) -> Value {
-    let mut shown = bindings(container);
+    let mut rendered = bindings(container);
     if matches!(container.state, ContainerState::Running { .. }) {
         for (number, kind) in exposed(container) {
             let name = format!("{number}/{kind}");
-            if shown.get(&name).is_none() {
-                shown[name] = Value::Null;
+            if rendered.get(&name).is_none() {
+                rendered[name] = Value::Null;
             }
         }
     }
-    shown
+    rendered
 }
 
 fn host_config(container: &ContainerInfo) -> Value {
@@ -386,7 +395,7 @@ fn config(container: &ContainerInfo) -> Value {
 
 fn bindings(container: &ContainerInfo) -> Value {
     let mut bindings: BTreeMap<String, Vec<Value>> = BTreeMap::new();
-    for Published { inside: (target, protocol), address, number } in published(container) {
+    for PublishedPort { container_port: (target, protocol), address, number } in published(container) {
         let address = address.map_or_else(String::new, |address| address.to_string());
         bindings
             .entry(format!("{target}/{protocol}"))

@@ -6,10 +6,10 @@ use shoal_containers::driver::inventory::ImageDetails;
 use shoal_protocol::WallTime;
 use shoal_protocol::docker_api::Image;
 
-use super::container::{NEVER, seconds};
+use super::container::{ZERO_TIME, seconds};
 
 /// Renders an image for a listing.
-pub fn image_summary(image: &ImageInfo) -> Image {
+pub(crate) fn image_summary(image: &ImageInfo) -> Image {
     Image {
         id: image.id.clone(),
         repo_tags: image.tags.clone(),
@@ -24,7 +24,7 @@ pub fn image_summary(image: &ImageInfo) -> Image {
 }
 
 /// Renders an image for `inspect`.
-pub fn image(image: &ImageDetails) -> Value {
+pub(crate) fn image(image: &ImageDetails) -> Value {
     let stored: Value = serde_json::from_str(&image.config).unwrap_or_default();
     let or_empty = |name: &str| stored[name].as_str().unwrap_or_default().to_owned();
     let layers: Vec<&String> = image.layers.iter().map(|(digest, _)| digest).collect();
@@ -45,12 +45,12 @@ pub fn image(image: &ImageDetails) -> Value {
         "VirtualSize": image.info.size,
         "GraphDriver": {"Name": "overlay", "Data": null},
         "RootFS": {"Type": "layers", "Layers": layers},
-        "Metadata": {"LastTagTime": NEVER},
+        "Metadata": {"LastTagTime": ZERO_TIME},
     })
 }
 
-/// Renders the steps that made an image, the last one first. Source: OCI image specification 1.1, `history`.
-pub fn image_history(image: &ImageDetails) -> Vec<Value> {
+/// Renders the history of an image, newest first. Source: OCI image specification 1.1, `history`.
+pub(crate) fn image_history(image: &ImageDetails) -> Vec<Value> {
     let stored: Value = serde_json::from_str(&image.config).unwrap_or_default();
     let mut sizes = image.layers.iter().map(|(_, bytes)| *bytes);
     let render = |step: &Value| {

@@ -1,4 +1,4 @@
-//! Networks of the cluster, and those of each node.
+//! Overlay, local and predefined networks in the format of Docker's API.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -15,7 +15,7 @@ use crate::server::filters::Filters;
 use crate::snapshot::{ObjectView, Snapshot, TaskView};
 
 /// Returns true if a network matches the filters.
-pub fn network_fits(network: &Network, filters: &Filters) -> bool {
+pub(crate) fn network_matches(network: &Network, filters: &Filters) -> bool {
     let kind = if NodeNetwork::named(&network.name).is_some() { "builtin" } else { "custom" };
     filters.any("driver", |driver| driver == network.driver)
         && filters.any("scope", |scope| scope == network.scope)
@@ -26,7 +26,7 @@ pub fn network_fits(network: &Network, filters: &Filters) -> bool {
 }
 
 /// Renders a network without its containers.
-pub fn network(view: &ObjectView) -> Network {
+pub(crate) fn network(view: &ObjectView) -> Network {
     // The spec was valid when it was accepted. One that a newer version accepted may not be readable here.
     let spec = NetworkRequest::read(&view.head.spec).unwrap_or_default();
     let state: NetworkState = codec::decode(&view.data).unwrap_or_default();
@@ -51,36 +51,37 @@ pub fn network(view: &ObjectView) -> Network {
 }
 
 /// Renders a network with this node's containers in it and, if `is_verbose`, with all its services and their tasks.
-pub fn network_with_users(view: &ObjectView, seen: &Snapshot, is_verbose: bool) -> Network {
-    let mut shown = network(view);
+pub(crate) fn network_with_endpoints(view: &ObjectView, snapshot: &Snapshot, is_verbose: bool) -> Network {
+    let mut rendered = network(view);
     let mut containers = BTreeMap::new();
     let mut peers = BTreeSet::new();
-    let place =
+    let address_of =
         |task: &TaskView| task.networks.iter().find(|(network, _)| network.id == view.id).map(|(_, address)| *address);
-    for task in seen.tasks.iter().filter(|task| task.state() == TaskState::Running) {
-        let Some((address, service)) = place(task).zip(seen.services.iter().find(|service| service.id == task.service))
+    for task in snapshot.tasks.iter().filter(|task| task.state() == TaskState::Running) {
+        let Some((address, service)) =
+            address_of(task).zip(snapshot.services.iter().find(|service| service.id == task.service))
         else {
             continue;
         };
-        let node = seen.nodes.iter().find(|node| Some(node.id) == task.task.node);
+        let node = snapshot.nodes.iter().find(|node| Some(node.id) == task.task.node);
         let ip = node.and_then(|node| node.status.as_ref()?.address).map(|address| address.ip().to_string());
         let ip = ip.unwrap_or_default();
         let name = format!("{}.{}.{}", service.spec.name, task.slot, task.task.id);
         peers.extend(node.map(|node| NetworkPeer { name: node.hostname().to_owned(), ip: ip.clone() }));
-        if let Some(report) = task.report.as_ref().filter(|_| task.task.node == Some(seen.me)) {
+        if let Some(report) = task.report.as_ref().filter(|_| task.task.node == Some(snapshot.me)) {
             let container = NetworkContainer {
                 name: name.clone(),
                 mac_address: mac_address(address),
-                ipv4_address: with_prefix(address, &shown),
-                ipv6_address: ipv6_with_prefix(address, &shown).unwrap_or_default(),
+                ipv4_address: with_prefix(address, &rendered),
+                ipv6_address: ipv6_with_prefix(address, &rendered).unwrap_or_default(),
                 endpoint_id: String::new(),
             };
             containers.insert(report.container_id.clone(), container);
         }
         if is_verbose {
-            let of_service = shown.services.entry(service.spec.name.clone()).or_insert_with(|| {
+            let entry = rendered.services.entry(service.spec.name.clone()).or_insert_with(|| {
                 let id = view.id.to_string();
-                let vip = service.addresses.iter().find(|place| place.network_id == id).map(|place| &place.addr);
+                let vip = service.addresses.iter().find(|vip| vip.network_id == id).map(|vip| &vip.addr);
                 let vip = vip.and_then(|addr| addr.split('/').next()).unwrap_or_default().to_owned();
                 let ports = service
                     .object
@@ -91,22 +92,22 @@ pub fn network_with_users(view: &ObjectView, seen: &Snapshot, is_verbose: bool) 
             });
             let endpoint_ip = address.to_string();
             let info = BTreeMap::from([("Host IP".to_owned(), ip)]);
-            of_service.tasks.push(NetworkTask { name, endpoint_ip, info, ..NetworkTask::default() });
+            entry.tasks.push(NetworkTask { name, endpoint_ip, info, ..NetworkTask::default() });
         }
     }
-    shown.containers = Some(containers).filter(|containers| !containers.is_empty());
-    shown.peers = peers.into_iter().collect();
-    shown
+    rendered.containers = Some(containers).filter(|containers| !containers.is_empty());
+    rendered.peers = peers.into_iter().collect();
+    rendered
 }
 
-/// Returns the hardware address of the interface that has an address.
-pub fn mac_address(address: Ipv4Addr) -> String {
+/// Returns the MAC address that is derived from an IPv4 address.
+pub(crate) fn mac_address(address: Ipv4Addr) -> String {
     let [a, b, c, d] = address.octets();
     format!("02:42:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
 }
 
 /// Returns an address with the prefix length of the network's subnet that contains it.
-pub fn with_prefix(address: Ipv4Addr, network: &Network) -> String {
+pub(crate) fn with_prefix(address: Ipv4Addr, network: &Network) -> String {
     let mut blocks = network.ipam.config.iter().filter_map(|config| config.subnet.parse::<Subnet>().ok());
     let prefix = blocks.find(|subnet| subnet.holds(address)).map_or(32, Subnet::prefix);
     format!("{address}/{prefix}")
@@ -114,13 +115,13 @@ pub fn with_prefix(address: Ipv4Addr, network: &Network) -> String {
 
 /// Returns the IPv6 address that corresponds to an IPv4 address, with its prefix length; `None` if the network has no
 /// IPv6.
-pub fn ipv6_with_prefix(address: Ipv4Addr, network: &Network) -> Option<String> {
+pub(crate) fn ipv6_with_prefix(address: Ipv4Addr, network: &Network) -> Option<String> {
     let ipv6: Ipv6Subnet = network.ipam.config.iter().find_map(|config| config.subnet.parse().ok())?;
     Some(format!("{}/{}", ipv6.ipv6_of(address), ipv6.prefix()))
 }
 
 /// Renders a network of this node without its containers.
-pub fn local_network(LocalNetwork { id, request, block, created }: &LocalNetwork) -> Network {
+pub(crate) fn local_network(LocalNetwork { id, request, block, created }: &LocalNetwork) -> Network {
     let blocks = std::slice::from_ref(block);
     let mut ipam = ipam(blocks);
     ipam.config.extend(ipv6(*id, request, blocks));
@@ -139,7 +140,7 @@ pub fn local_network(LocalNetwork { id, request, block, created }: &LocalNetwork
 }
 
 /// Renders a predefined network, which every node has.
-pub fn node_network(network: NodeNetwork) -> Network {
+pub(crate) fn node_network(network: NodeNetwork) -> Network {
     let driver = match network {
         NodeNetwork::Bridge => "bridge",
         NodeNetwork::Host => "host",

@@ -8,11 +8,11 @@ use shoal_protocol::token::Role;
 
 use crate::snapshot::{NodeState, NodeView};
 
-/// What is wrong with a node whose version and this node's cannot talk to each other.
-pub const INCOMPATIBLE: &str = "runs a version that this one cannot talk to: upgrade it";
+/// The status message of a node with an incompatible version.
+pub(crate) const INCOMPATIBLE: &str = "runs a version that this one cannot talk to: upgrade it";
 
 /// Renders a node; `tls` describes the authority that issued its certificate.
-pub fn node(view: &NodeView, tls: &TlsInfo) -> Node {
+pub(crate) fn node(view: &NodeView, tls: &TlsInfo) -> Node {
     let status = view.status.clone().unwrap_or_default();
     let address = status.address.map_or_else(String::new, |address| address.to_string());
     let reachability = match view.state {

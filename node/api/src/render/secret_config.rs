@@ -8,7 +8,7 @@ use shoal_protocol::object::{FileSpec, Kind};
 use crate::snapshot::ObjectView;
 
 /// Renders a secret, without its data, or a config.
-pub fn file(kind: Kind, view: &ObjectView) -> File {
+pub(crate) fn secret_or_config(kind: Kind, view: &ObjectView) -> File {
     // The spec was valid when it was accepted. One that a newer version accepted may not be readable here.
     let spec = FileSpec { name: view.head.name.clone(), ..FileSpec::read(&view.head.spec).unwrap_or_default() };
     File {

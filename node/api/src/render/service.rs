@@ -10,7 +10,7 @@ use crate::snapshot::ServiceView;
 
 /// Optional parts of a rendered service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Extras {
+pub(crate) struct Extras {
     /// `status=true`: adds the numbers of tasks.
     pub status: bool,
     /// `insertDefaults=true`: adds the settings that the user left out, with their defaults.
@@ -18,11 +18,11 @@ pub struct Extras {
 }
 
 /// Renders a service with the requested extras.
-pub fn service(view: &ServiceView, extras: Extras) -> Service {
+pub(crate) fn service(view: &ServiceView, extras: Extras) -> Service {
     let object = &view.object;
     let is_job = view.spec.mode.is_job();
     let previous = object.previous_spec.as_deref().and_then(|spec| ServiceSpec::read(spec).ok());
-    // The state of an earlier spec's update does not apply to the present spec.
+    // The state of an earlier spec's update does not apply to the current spec.
     let progress = object.progress_of_update(view.progress.as_ref());
     Service {
         id: view.id.to_string(),
@@ -65,14 +65,14 @@ fn update_status(progress: &Progress) -> UpdateStatus {
     }
 }
 
-/// Returns an update status that tells users that the service is not managed, where they look first.
+/// Reports an unreadable record as a paused update, because users look at the update status first.
 fn unreadable(reason: &str) -> UpdateStatus {
     UpdateStatus {
         state: UpdateState::Paused,
         started_at: WallTime(0).to_string(),
         completed_at: None,
         message: format!(
-            "this node cannot read the service's record: {reason}; its tasks go on as they are: update shoald, or remove the service"
+            "this node cannot read the service's record: {reason}; its tasks keep running unchanged: update shoald, or remove the service"
         ),
     }
 }

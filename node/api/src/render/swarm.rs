@@ -8,11 +8,11 @@ use shoal_protocol::token::Role;
 use shoal_protocol::value::{ClusterObject, NodeStatus};
 
 use super::tls_info;
-use crate::server::api_version::oldest;
+use crate::server::api_version::min_version;
 use crate::snapshot::{NodeState, Snapshot};
 
 /// Returns the cluster's settings, including those that are only displayed.
-pub fn spec_of_swarm(cluster: &ClusterObject) -> ClusterSpec {
+pub(crate) fn swarm_spec(cluster: &ClusterObject) -> ClusterSpec {
     let mut spec = cluster.shown();
     spec.name = NAME.to_owned();
     spec.data_path_port = 0; // the API has it beside the spec
@@ -26,14 +26,14 @@ pub fn spec_of_swarm(cluster: &ClusterObject) -> ClusterSpec {
 }
 
 /// Renders the cluster. `rotating` is true while its root is being replaced. `tokens` are for managers only.
-pub fn swarm(cluster: &ClusterObject, rotating: bool, tokens: Option<JoinTokens>) -> Swarm {
+pub(crate) fn swarm(cluster: &ClusterObject, rotating: bool, tokens: Option<JoinTokens>) -> Swarm {
     let ClusterSettings { pools, pool_prefix, .. } = &cluster.settings;
     Swarm {
         id: cluster.id.to_string(),
         version: Version { index: cluster.index },
         created_at: cluster.created.to_string(),
         updated_at: cluster.updated.to_string(),
-        spec: spec_of_swarm(cluster),
+        spec: swarm_spec(cluster),
         tls_info: tls_info(&cluster.root_pem),
         root_rotation_in_progress: rotating,
         default_addr_pool: (!pools.is_empty()).then(|| pools.iter().map(ToString::to_string).collect()),
@@ -43,8 +43,9 @@ pub fn swarm(cluster: &ClusterObject, rotating: bool, tokens: Option<JoinTokens>
     }
 }
 
-/// Renders the daemon. `snapshot` contains all nodes; without one, `apart` is the node's state and the reason for it.
-pub fn info(node: &NodeStatus, snapshot: Option<&Snapshot>, apart: (LocalNodeState, String)) -> Value {
+/// Renders the daemon. `snapshot` contains all nodes; without one, `inactive_state` is the node's state and the reason
+/// for it.
+pub(crate) fn info(node: &NodeStatus, snapshot: Option<&Snapshot>, inactive_state: (LocalNodeState, String)) -> Value {
     let labels: Vec<String> = node.engine_labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
     json!({
         "ID": snapshot.map_or_else(String::new, |snapshot| snapshot.me.to_string()),
@@ -63,14 +64,14 @@ pub fn info(node: &NodeStatus, snapshot: Option<&Snapshot>, apart: (LocalNodeSta
         "SecurityOptions": [],
         "Warnings": [],
         "GenericResources": if node.generic.is_empty() { Value::Null } else { json!(node.generic.list()) },
-        "Swarm": swarm_info(node, snapshot, apart),
+        "Swarm": swarm_info(node, snapshot, inactive_state),
     })
 }
 
-fn swarm_info(node: &NodeStatus, snapshot: Option<&Snapshot>, apart: (LocalNodeState, String)) -> SwarmInfo {
+fn swarm_info(node: &NodeStatus, snapshot: Option<&Snapshot>, inactive_state: (LocalNodeState, String)) -> SwarmInfo {
     let node_addr = node.address.map_or_else(String::new, |address| address.ip().to_string());
     let Some(snapshot) = snapshot else {
-        let (local_node_state, error) = apart;
+        let (local_node_state, error) = inactive_state;
         return match local_node_state {
             LocalNodeState::Inactive => SwarmInfo::default(),
             _ => SwarmInfo { node_addr, local_node_state, error, ..SwarmInfo::default() },
@@ -99,49 +100,49 @@ fn swarm_info(node: &NodeStatus, snapshot: Option<&Snapshot>, apart: (LocalNodeS
     }
 }
 
-/// Adds the cluster's part of [`info`] to the engine's own answer. If the engine gave none, returns `own` with a
+/// Adds the cluster's part of [`info`] to the engine's own response. If the engine gave none, returns `daemon` with a
 /// warning.
-pub fn info_with_engine(own: Value, engine: Result<Value, String>) -> Value {
+pub(crate) fn info_with_engine(daemon: Value, engine: Result<Value, String>) -> Value {
     match engine {
         Ok(mut engine) if engine.is_object() => {
             let names = |value: &Value| value["Labels"].as_array().cloned().unwrap_or_default();
-            let labels: Vec<Value> = names(&own).into_iter().chain(names(&engine)).collect();
-            engine["Swarm"] = own["Swarm"].clone();
-            engine["Name"] = own["Name"].clone();
+            let labels: Vec<Value> = names(&daemon).into_iter().chain(names(&engine)).collect();
+            engine["Swarm"] = daemon["Swarm"].clone();
+            engine["Name"] = daemon["Name"].clone();
             engine["Labels"] = json!(labels);
-            engine["GenericResources"] = own["GenericResources"].clone();
+            engine["GenericResources"] = daemon["GenericResources"].clone();
             engine
         }
-        said => {
-            let mut own = own;
-            let error = said.err().unwrap_or_else(|| "the Docker Engine's answer to /info is malformed".to_owned());
-            own["Warnings"] = json!([format!("WARNING: {error}")]);
-            own
+        failed => {
+            let mut daemon = daemon;
+            let error = failed.err().unwrap_or_else(|| "the Docker Engine's answer to /info is malformed".to_owned());
+            daemon["Warnings"] = json!([format!("WARNING: {error}")]);
+            daemon
         }
     }
 }
 
-/// Renders the versions. `engine` is the engine's own answer. Docker's client reads `Components`, not the fields beside
-/// it, and expects the daemon under the name `Engine`.
-pub fn version(node: &NodeStatus, api_version: &str, engine: Option<&Value>) -> Value {
+/// Renders the versions. `engine` is the engine's own response. Docker's client reads `Components`, not the fields
+/// beside it, and expects the daemon under the name `Engine`.
+pub(crate) fn version(node: &NodeStatus, api_version: &str, engine: Option<&Value>) -> Value {
     // Docker's clients compare architectures by Go's names.
     let architecture = match node.architecture.as_str() {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
     };
-    let oldest = oldest(engine.and_then(|engine| engine["MinAPIVersion"].as_str()));
-    let own = json!({"Name": "Engine", "Version": node.version, "Details": {"ApiVersion": api_version,
+    let oldest = min_version(engine.and_then(|engine| engine["MinAPIVersion"].as_str()));
+    let daemon = json!({"Name": "Engine", "Version": node.version, "Details": {"ApiVersion": api_version,
         "MinAPIVersion": oldest, "Os": node.os, "Arch": architecture, "Experimental": "false",
         "GitCommit": "", "GoVersion": "", "KernelVersion": "", "BuildTime": ""}});
-    let behind = engine.and_then(|engine| engine["Components"].as_array()).into_iter().flatten().cloned();
-    let behind = behind.map(|mut component| {
+    let engine_components = engine.and_then(|engine| engine["Components"].as_array()).into_iter().flatten().cloned();
+    let engine_components = engine_components.map(|mut component| {
         if component["Name"] == "Engine" {
             component["Name"] = json!("Docker Engine");
         }
         component
     });
-    let components: Vec<Value> = std::iter::once(own).chain(behind).collect();
+    let components: Vec<Value> = std::iter::once(daemon).chain(engine_components).collect();
     json!({
         "Platform": {"Name": "shoal"},
         "Components": components,

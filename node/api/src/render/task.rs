@@ -16,12 +16,12 @@ use crate::render;
 use crate::snapshot::{ObjectView, TaskView};
 
 /// Renders a task with its networks and status.
-pub fn task(view: &TaskView) -> Task {
+pub(crate) fn task(view: &TaskView) -> Task {
     with_template(view, template(view.task.template.json()))
 }
 
 /// Renders tasks as [`task`] does. The tasks of a service share a template, so each template is parsed once.
-pub fn tasks<'a>(views: impl Iterator<Item = &'a TaskView>) -> Vec<Task> {
+pub(crate) fn tasks<'a>(views: impl Iterator<Item = &'a TaskView>) -> Vec<Task> {
     let mut templates = BTreeMap::new();
     let render = |view: &'a TaskView| {
         let text = view.task.template.json();
@@ -43,7 +43,7 @@ fn with_template(view: &TaskView, spec: TaskTemplate) -> Task {
     let task = &view.task;
     let report = view.report.as_ref();
     let since = view.since().max(task.created).to_string();
-    let (message, error) = words(view, state);
+    let (message, error) = message_and_error(view, state);
     let host_ports = || task.ports.iter().filter(|port| port.publish_mode == PublishMode::Host).cloned().collect();
     Task {
         id: task.id.to_string(),
@@ -69,13 +69,17 @@ fn with_template(view: &TaskView, spec: TaskTemplate) -> Task {
         },
         desired_state: view.desired(),
         job_iteration: view.is_job.then(|| Version { index: iteration(task.index) }),
-        networks_attachments: view.networks.iter().map(|(network, address)| network_place(network, *address)).collect(),
+        networks_attachments: view
+            .networks
+            .iter()
+            .map(|(network, address)| network_attachment(network, *address))
+            .collect(),
         generic_resources: task.generic.list(),
         assigned_generic_resources: task.generic.list(),
     }
 }
 
-fn network_place(view: &ObjectView, address: Ipv4Addr) -> NetworkPlace {
+fn network_attachment(view: &ObjectView, address: Ipv4Addr) -> NetworkPlace {
     let network = render::network(view);
     let mut addresses = vec![render::with_prefix(address, &network)];
     addresses.extend(render::ipv6_with_prefix(address, &network));
@@ -97,8 +101,8 @@ fn network_place(view: &ObjectView, address: Ipv4Addr) -> NetworkPlace {
     }
 }
 
-/// From `starting` on a task has this, also without a container, and clients read it without looking. Source: SwarmKit,
-/// `exec.Do`.
+/// Returns the container status. From `starting` on it is present even without a container, because clients do not
+/// check for null. Source: SwarmKit, `exec.Do`.
 fn container_status(report: &TaskReport) -> Option<ContainerStatus> {
     (!report.container_id.is_empty() || report.state >= TaskState::Starting).then(|| ContainerStatus {
         container_id: report.container_id.clone(),
@@ -108,7 +112,7 @@ fn container_status(report: &TaskReport) -> Option<ContainerStatus> {
 }
 
 /// Returns the message and the error of a task: those of its node or, without any, the note of the scheduler.
-pub fn words(view: &TaskView, state: TaskState) -> (String, String) {
+pub(crate) fn message_and_error(view: &TaskView, state: TaskState) -> (String, String) {
     let note = &view.task.note;
     match (&view.report, state) {
         (_, TaskState::Orphaned) => {
@@ -120,7 +124,7 @@ pub fn words(view: &TaskView, state: TaskState) -> (String, String) {
             (report.message.clone(), note.clone())
         }
         (Some(report), _) if !report.error.is_empty() => (report.message.clone(), report.error.clone()),
-        // The note of a task that was told to end says why, and counts once it has ended.
+        // For a task that is being stopped, the note gives the reason. It is shown only once the task has ended.
         (Some(report), _) if state.is_terminal() || view.task.desired <= TaskState::Running => {
             (report.message.clone(), note.clone())
         }

@@ -6,7 +6,7 @@ use shoal_protocol::docker_api::TlsInfo;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// Parses a root certificate. If that fails, only its PEM text is returned.
-pub fn tls_info(root_pem: &str) -> TlsInfo {
+pub(crate) fn tls_info(root_pem: &str) -> TlsInfo {
     let mut info = TlsInfo { trust_root: root_pem.to_owned(), ..TlsInfo::default() };
     if let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(root_pem.as_bytes())
         && let Ok((_, certificate)) = X509Certificate::from_der(&pem.contents)

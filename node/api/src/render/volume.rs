@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 use shoal_containers::driver::volumes::VolumeInfo;
 
 /// Renders a volume. `users` is the number of containers that mount it; `None` if they were not counted.
-pub fn volume(volume: &VolumeInfo, users: Option<usize>) -> Value {
-    let mut shown = json!({
+pub(crate) fn volume(volume: &VolumeInfo, users: Option<usize>) -> Value {
+    let mut rendered = json!({
         "CreatedAt": volume.created.to_string(),
         "Driver": "local",
         "Labels": volume.settings.labels,
@@ -15,7 +15,7 @@ pub fn volume(volume: &VolumeInfo, users: Option<usize>) -> Value {
         "Scope": "local",
     });
     if let (Some(users), Some(bytes)) = (users, volume.bytes) {
-        shown["UsageData"] = json!({"RefCount": users, "Size": bytes});
+        rendered["UsageData"] = json!({"RefCount": users, "Size": bytes});
     }
-    shown
+    rendered
 }

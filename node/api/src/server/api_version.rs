@@ -10,30 +10,30 @@ pub const API_VERSION: &str = "1.50";
 /// The oldest supported API version.
 pub const API_VERSION_MIN: &str = "1.24";
 
-/// The API version in the path of a client's request, which handlers see without it.
+/// A request extension: the API version that was stripped from the path.
 #[derive(Debug, Clone)]
-pub(crate) struct Asked(pub(crate) String);
+pub(crate) struct ApiVersion(pub(crate) String);
 
 /// Returns the newest API version that clients may use: the lower one of this API's and the engine's.
-pub(crate) fn announced(engine: Option<&str>) -> &str {
-    let engine = engine.filter(|engine| number(engine).is_some());
-    engine.filter(|engine| number(engine) < number(API_VERSION)).unwrap_or(API_VERSION)
+pub(crate) fn max_version(engine: Option<&str>) -> &str {
+    let engine = engine.filter(|engine| parse_version(engine).is_some());
+    engine.filter(|engine| parse_version(engine) < parse_version(API_VERSION)).unwrap_or(API_VERSION)
 }
 
 /// Returns the oldest API version that clients may use: the higher one of this API's and the engine's.
-pub(crate) fn oldest(engine: Option<&str>) -> &str {
-    engine.filter(|engine| number(engine) > number(API_VERSION_MIN)).unwrap_or(API_VERSION_MIN)
+pub(crate) fn min_version(engine: Option<&str>) -> &str {
+    engine.filter(|engine| parse_version(engine) > parse_version(API_VERSION_MIN)).unwrap_or(API_VERSION_MIN)
 }
 
 /// Removes `/v1.NN` from a path after checking that this version is supported.
 pub(crate) fn strip_version(uri: &Uri) -> Result<Uri, ApiError> {
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let Some((version, rest)) = versioned(path) else { return Ok(uri.clone()) };
+    let Some((version, rest)) = split_version(path) else { return Ok(uri.clone()) };
     let too = |what: &str, limit: &str| ApiError::invalid(format!("client version {version} is too {what}. {limit}"));
-    if number(version) > number(API_VERSION) {
+    if parse_version(version) > parse_version(API_VERSION) {
         return Err(too("new", &format!("Maximum supported API version is {API_VERSION}")));
     }
-    if number(version) < number(API_VERSION_MIN) {
+    if parse_version(version) < parse_version(API_VERSION_MIN) {
         let limit = format!(
             "Minimum supported API version is {API_VERSION_MIN}, please upgrade your client to a newer version"
         );
@@ -43,14 +43,14 @@ pub(crate) fn strip_version(uri: &Uri) -> Result<Uri, ApiError> {
 }
 
 /// Splits `/v1.41/info` into `1.41` and `/info`.
-pub(crate) fn versioned(path: &str) -> Option<(&str, &str)> {
+pub(crate) fn split_version(path: &str) -> Option<(&str, &str)> {
     let rest = path.strip_prefix("/v")?;
     let (version, _) = rest.split_once('/')?;
-    number(version)?;
+    parse_version(version)?;
     Some((version, &rest[version.len()..]))
 }
 
-fn number(version: &str) -> Option<(u32, u32)> {
+fn parse_version(version: &str) -> Option<(u32, u32)> {
     let (major, minor) = version.split_once('.')?;
     Some((major.parse().ok()?, minor.parse().ok()?))
 }
@@ -64,7 +64,7 @@ mod tests {
         for (engine, want) in
             [(None, "1.50"), (Some("1.41"), "1.41"), (Some("1.9"), "1.9"), (Some("1.52"), "1.50"), (Some("x"), "1.50")]
         {
-            assert_eq!(announced(engine), want, "{engine:?}");
+            assert_eq!(max_version(engine), want, "{engine:?}");
         }
     }
 
@@ -73,7 +73,7 @@ mod tests {
         for (engine, want) in
             [(None, "1.24"), (Some("1.12"), "1.24"), (Some("1.44"), "1.44"), (Some("x"), "1.24"), (Some("1.9"), "1.24")]
         {
-            assert_eq!(oldest(engine), want, "{engine:?}");
+            assert_eq!(min_version(engine), want, "{engine:?}");
         }
     }
 

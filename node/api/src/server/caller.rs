@@ -1,4 +1,4 @@
-//! Who sends a request: for the log, and for the share of what all callers of the API use together.
+//! Identifies the caller of a request, for the audit log and for per-caller quotas.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -9,81 +9,81 @@ use shoal_control::quota::Source;
 use shoal_protocol::NodeId;
 use shoal_protocol::token::Role;
 
-/// The sender of a request, which the socket or port adds to it.
+/// The sender of a request. The listener adds it to the request's extensions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Caller {
-    pub(crate) who: Who,
-    /// True on a socket that only reads.
-    pub(crate) reads_only: bool,
+    pub(crate) identity: Identity,
+    /// True on a read-only socket.
+    pub(crate) read_only: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Who {
+pub(crate) enum Identity {
     /// This daemon itself.
     Daemon,
-    /// A program on a Unix socket. The process ID is 0 if the program is in a container.
-    Program { uid: u32, pid: i32 },
-    /// A client on a TCP port, with the name in its certificate if it has one.
-    Client { address: IpAddr, name: Option<String> },
+    /// A process on a Unix socket. The PID is 0 if the process is in a container.
+    UnixProcess { uid: u32, pid: i32 },
+    /// A client on a TCP port, with the common name of its certificate if it has one.
+    TcpClient { address: IpAddr, name: Option<String> },
     /// Another node of the cluster.
     Node(NodeId),
 }
 
-/// The account on which the requests and connections of a caller are counted.
+/// The key under which a caller's requests and connections count against the limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Account {
+pub(crate) enum QuotaKey {
     Daemon,
     User(u32),
-    /// A user on a socket that only reads.
-    Reader(u32),
+    /// A user on a read-only socket.
+    ReadOnlyUser(u32),
     /// An IPv4 address or an IPv6 /64 network.
     Address(IpAddr),
     Node(NodeId),
 }
 
-impl Source for Account {
+impl Source for QuotaKey {
     fn is_own(&self) -> bool {
         match self {
             Self::Daemon | Self::User(_) => true,
             Self::Address(address) => address.is_loopback(),
-            Self::Reader(_) | Self::Node(_) => false,
+            Self::ReadOnlyUser(_) | Self::Node(_) => false,
         }
     }
 }
 
 impl Caller {
-    /// Returns the sender of a request with these extensions. One that came from no socket is this daemon's own.
+    /// Returns the sender of a request with these extensions. A request without one is internal to the daemon.
     pub(crate) fn from_extensions(extensions: &Extensions) -> Self {
-        let peer = extensions.get::<FromPeer>().map(|from| Self { who: Who::Node(from.0), reads_only: false });
-        let known = peer.or_else(|| extensions.get::<Self>().cloned());
-        known.unwrap_or(Self { who: Who::Daemon, reads_only: false })
+        let peer = extensions.get::<FromPeer>().map(|from| Self { identity: Identity::Node(from.0), read_only: false });
+        let caller = peer.or_else(|| extensions.get::<Self>().cloned());
+        caller.unwrap_or(Self { identity: Identity::Daemon, read_only: false })
     }
 
-    pub(crate) fn account(&self) -> Account {
-        match &self.who {
-            Who::Daemon => Account::Daemon,
-            Who::Program { uid, .. } if self.reads_only => Account::Reader(*uid),
-            Who::Program { uid, .. } => Account::User(*uid),
-            Who::Client { address, .. } => Account::Address(network(*address)),
-            Who::Node(node) => Account::Node(*node),
+    pub(crate) fn quota_key(&self) -> QuotaKey {
+        match &self.identity {
+            Identity::Daemon => QuotaKey::Daemon,
+            Identity::UnixProcess { uid, .. } if self.read_only => QuotaKey::ReadOnlyUser(*uid),
+            Identity::UnixProcess { uid, .. } => QuotaKey::User(*uid),
+            Identity::TcpClient { address, .. } => QuotaKey::Address(network(*address)),
+            Identity::Node(node) => QuotaKey::Node(*node),
         }
     }
 }
 
 impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.who {
-            Who::Daemon => f.write_str("this daemon"),
-            Who::Program { uid, pid: 0 } => write!(f, "uid {uid}, in a container"),
-            Who::Program { uid, pid } => write!(f, "uid {uid}, pid {pid}"),
-            Who::Client { address, name: Some(name) } => write!(f, "{name:?} at {address}"),
-            Who::Client { address, name: None } => write!(f, "{address}"),
-            Who::Node(node) => write!(f, "node {node}"),
+        match &self.identity {
+            Identity::Daemon => f.write_str("this daemon"),
+            Identity::UnixProcess { uid, pid: 0 } => write!(f, "uid {uid}, in a container"),
+            Identity::UnixProcess { uid, pid } => write!(f, "uid {uid}, pid {pid}"),
+            Identity::TcpClient { address, name: Some(name) } => write!(f, "{name:?} at {address}"),
+            Identity::TcpClient { address, name: None } => write!(f, "{address}"),
+            Identity::Node(node) => write!(f, "node {node}"),
         }
     }
 }
 
-/// Marks a request that came from another node, with that node's ID and role. The engine behind this node never gets
-/// these requests unchanged.
+/// Marks a request that came from another node, with that node's ID and role. The local Docker Engine never gets these
+/// requests unchanged.
 #[derive(Debug, Clone, Copy)]
 pub struct FromPeer(pub NodeId, pub Role);

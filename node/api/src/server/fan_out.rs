@@ -11,24 +11,24 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use crate::error::read_refusal;
-use crate::snapshot::{NodeState, NodeView, Pick, Want};
+use crate::snapshot::{NodeState, NodeView, Selector, SnapshotQuery};
 use crate::{Api, ApiError};
 
 /// Upper bound on nodes that are queried at once.
-pub(crate) const NODES_AT_ONCE: usize = 32;
+pub(crate) const CONCURRENT_NODES_MAX: usize = 32;
 
 /// Timeout for the response of another node.
-const ANSWER_MAX: Duration = Duration::from_secs(25);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Upper bound on the bytes of another node's response.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// Returns the nodes to query, sorted by host name, each with true for this node. With `only_here`, returns this node
+/// Returns the nodes to query, sorted by host name, each with true for this node. With `local_only`, returns this node
 /// alone.
-pub(crate) async fn nodes_to_ask(api: &Api, only_here: bool) -> Result<Vec<(NodeView, bool)>, ApiError> {
-    let snapshot = api.backend.snapshot(Want { nodes: Pick::All, ..Want::default() }).await?;
+pub(crate) async fn target_nodes(api: &Api, local_only: bool) -> Result<Vec<(NodeView, bool)>, ApiError> {
+    let snapshot = api.backend.snapshot(SnapshotQuery { nodes: Selector::All, ..SnapshotQuery::default() }).await?;
     let mut nodes = snapshot.nodes;
-    nodes.retain(|node| !only_here || node.id == snapshot.me);
+    nodes.retain(|node| !local_only || node.id == snapshot.me);
     nodes.sort_by(|a, b| hostname(a).cmp(&hostname(b)).then(a.id.cmp(&b.id)));
     let nodes = nodes.into_iter().map(|node| (node.id == snapshot.me, node));
     Ok(nodes.map(|(is_me, node)| (node, is_me)).collect())
@@ -45,15 +45,17 @@ pub(crate) async fn query_node<T: DeserializeOwned>(api: &Api, node: &NodeView, 
     }
     let request = Request::builder().uri(path).header(header::HOST, "node").body(Body::empty());
     let request = request.map_err(|error| ApiError::internal(error.to_string()))?;
-    let answer = async {
+    let query = async {
         let response = api.backend.forward(node.id, request).await?;
         if !response.status().is_success() {
             return Err(ApiError::new(response.status(), read_refusal(response).await));
         }
-        let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
         let body = body.map_err(|error| ApiError::unavailable(error.to_string()))?.to_bytes();
         let found: Vec<T> = serde_json::from_slice(&body).map_err(|error| ApiError::internal(error.to_string()))?;
-        found.into_iter().next().ok_or_else(|| ApiError::internal("the node's answer is empty"))
+        found.into_iter().next().ok_or_else(|| ApiError::internal("the node's response is empty"))
     };
-    timeout(ANSWER_MAX, answer).await.unwrap_or_else(|_| Err(ApiError::unavailable("no answer in time")))
+    timeout(RESPONSE_TIMEOUT, query)
+        .await
+        .unwrap_or_else(|_| Err(ApiError::unavailable("timed out waiting for a response")))
 }

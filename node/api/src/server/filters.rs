@@ -25,8 +25,8 @@ pub struct Filters {
 }
 
 impl Filters {
-    /// Parses filters. Fails for keys that are not in `known`.
-    pub fn parse(text: Option<&str>, known: &[&str]) -> Result<Self, ApiError> {
+    /// Parses filters. Fails for keys that are not in `allowed_keys`.
+    pub fn parse(text: Option<&str>, allowed_keys: &[&str]) -> Result<Self, ApiError> {
         let text = text.unwrap_or_default();
         if text.is_empty() {
             return Ok(Self::default());
@@ -38,7 +38,7 @@ impl Filters {
         let object: Option<BTreeMap<String, Value>> = serde_json::from_str(text).map_err(|_| invalid())?;
         let mut filters = Self::default();
         for (key, values) in object.unwrap_or_default() {
-            if !known.contains(&key.as_str()) {
+            if !allowed_keys.contains(&key.as_str()) {
                 return Err(ApiError::invalid(format!("invalid filter '{key}'")));
             }
             let values: BTreeSet<String> = match values {
@@ -55,7 +55,7 @@ impl Filters {
                 Value::Bool(_) | Value::Number(_) | Value::String(_) => return Err(invalid()),
             };
             if PATTERN_KEYS.contains(&key.as_str()) {
-                filters.patterns.insert(key.clone(), patterns(&key, &values)?);
+                filters.patterns.insert(key.clone(), compile_patterns(&key, &values)?);
             }
             if !values.is_empty() {
                 filters.values.insert(key, values);
@@ -69,9 +69,9 @@ impl Filters {
         self.values.get(key).map_or_else(Vec::new, |values| values.iter().cloned().collect())
     }
 
-    /// Returns true if `fits` accepts one of the key's values, or the key is not used.
-    pub fn any(&self, key: &str, fits: impl Fn(&str) -> bool) -> bool {
-        self.values.get(key).is_none_or(|values| values.iter().any(|value| fits(value)))
+    /// Returns true if `predicate` accepts one of the key's values, or the key is not used.
+    pub fn any(&self, key: &str, predicate: impl Fn(&str) -> bool) -> bool {
+        self.values.get(key).is_none_or(|values| values.iter().any(|value| predicate(value)))
     }
 
     /// Returns true if one of the key's values equals `text` or is a regular expression that matches it, or if the key
@@ -93,7 +93,7 @@ impl Filters {
 }
 
 /// Compiles regular expressions and skips malformed ones. Fails for one that is too large.
-fn patterns(key: &str, values: &BTreeSet<String>) -> Result<Vec<Regex>, ApiError> {
+fn compile_patterns(key: &str, values: &BTreeSet<String>) -> Result<Vec<Regex>, ApiError> {
     let limit = PATTERNS_BYTES_MAX / values.len().max(1);
     let read = |value: &String| match RegexBuilder::new(value).size_limit(limit).build() {
         Ok(pattern) => Some(Ok(pattern)),
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_notations_are_read() {
+    fn map_and_list_forms_are_parsed() {
         for text in [r#"{"name":{"a":true,"b":false}}"#, r#"{"name":["a"]}"#] {
             let filters = Filters::parse(Some(text), &["name"]).unwrap();
             assert_eq!(filters.values("name"), ["a"]);
@@ -147,11 +147,11 @@ mod tests {
     }
 
     #[test]
-    fn labels_must_all_fit() {
+    fn all_labels_must_match() {
         let labels = BTreeMap::from([("a".to_owned(), "1".to_owned()), ("b".to_owned(), String::new())]);
-        let fits = |text| Filters::parse(Some(text), &["label"]).unwrap().labels("label", &labels);
-        assert!(fits(r#"{"label":{"a=1":true,"b":true}}"#));
-        assert!(!fits(r#"{"label":{"a=2":true}}"#));
-        assert!(!fits(r#"{"label":{"c":true}}"#));
+        let predicate = |text| Filters::parse(Some(text), &["label"]).unwrap().labels("label", &labels);
+        assert!(predicate(r#"{"label":{"a=1":true,"b":true}}"#));
+        assert!(!predicate(r#"{"label":{"a=2":true}}"#));
+        assert!(!predicate(r#"{"label":{"c":true}}"#));
     }
 }

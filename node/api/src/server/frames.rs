@@ -1,4 +1,4 @@
-//! Docker's multiplexed stream of standard output and error: each piece follows a header of eight bytes.
+//! Docker's multiplexed stream of standard output and error: each frame follows a header of eight bytes.
 
 use std::io;
 
@@ -9,7 +9,7 @@ use futures::stream::{self, BoxStream};
 use shoal_containers::driver::LogStream;
 use shoal_protocol::docker_api::frame::{self, HEADER_BYTES, Malformed, Stream};
 
-/// A stream of complete pieces, each with its header.
+/// A stream of complete frames, each with its header.
 pub(crate) type Frames = BoxStream<'static, io::Result<Bytes>>;
 
 /// Returns the media type of output with headers, or of `raw` output without them.
@@ -17,7 +17,7 @@ pub(crate) fn content_type(raw: bool) -> &'static str {
     if raw { "application/vnd.docker.raw-stream" } else { "application/vnd.docker.multiplexed-stream" }
 }
 
-/// Puts a header before the parts of one piece.
+/// Puts a header before the parts of one frame.
 pub(crate) fn frame(stream: LogStream, parts: &[&[u8]]) -> Bytes {
     match stream {
         LogStream::Stdout => frame::encode(Stream::Stdout, parts).into(),
@@ -25,12 +25,12 @@ pub(crate) fn frame(stream: LogStream, parts: &[&[u8]]) -> Bytes {
     }
 }
 
-/// Returns the piece at which clients stop with an error.
+/// Returns the frame at which clients stop with an error.
 pub(crate) fn system_error(text: &str) -> Bytes {
     frame::encode(Stream::SystemError, &[text.as_bytes(), b"\n"]).into()
 }
 
-/// Returns the stream and the content of a complete piece; `None` if it is malformed.
+/// Returns the stream and the content of a complete frame; `None` if it is malformed.
 pub(crate) fn unframe(frame: &Bytes) -> Option<(LogStream, Bytes)> {
     match frame::decode(frame).ok()?? {
         (Stream::Stdout, payload) => Some((LogStream::Stdout, frame.slice_ref(payload))),
@@ -39,7 +39,7 @@ pub(crate) fn unframe(frame: &Bytes) -> Option<(LogStream, Bytes)> {
     }
 }
 
-/// Splits another node's response into complete pieces, so that the output of several nodes can be interleaved.
+/// Splits another node's response into complete frames, so that the output of several nodes can be interleaved.
 pub(crate) fn split(body: Body) -> Frames {
     struct State {
         body: BodyDataStream,
@@ -93,24 +93,24 @@ fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
 mod tests {
     use super::*;
 
-    async fn pieces(chunks: Vec<&'static [u8]>) -> Vec<Result<Bytes, io::ErrorKind>> {
+    async fn split_chunks(chunks: Vec<&'static [u8]>) -> Vec<Result<Bytes, io::ErrorKind>> {
         let chunks = stream::iter(chunks.into_iter().map(|chunk| Ok::<_, io::Error>(Bytes::from_static(chunk))));
-        split(Body::from_stream(chunks)).map(|piece| piece.map_err(|error| error.kind())).collect().await
+        split(Body::from_stream(chunks)).map(|result| result.map_err(|error| error.kind())).collect().await
     }
 
     #[tokio::test]
-    async fn pieces_are_whole_however_they_arrive() {
+    async fn frames_are_reassembled_across_chunks() {
         let a = frame(LogStream::Stdout, &[b"ab", b"c\n"]);
         let b = frame(LogStream::Stderr, &[b"x"]);
         assert_eq!(&a[..], b"\x01\0\0\0\0\0\0\x04abc\n");
-        let got = pieces(vec![b"\x01\0\0\0\0\0\0\x04a", b"bc\n\x02\0\0", b"\0\0\0\0\x01x"]).await;
+        let got = split_chunks(vec![b"\x01\0\0\0\0\0\0\x04a", b"bc\n\x02\0\0", b"\0\0\0\0\x01x"]).await;
         assert_eq!(unframe(&b), Some((LogStream::Stderr, Bytes::from_static(b"x"))));
         assert_eq!(got, [Ok(a), Ok(b)]);
     }
 
     #[tokio::test]
     async fn a_body_without_frames_ends_with_an_error() {
-        assert_eq!(pieces(vec![b"{\"message\":\"no\"}"]).await, [Err(io::ErrorKind::InvalidData)]);
-        assert_eq!(pieces(vec![b"\x01\0\0\0\0\0\0\x04a"]).await, [Err(io::ErrorKind::UnexpectedEof)]);
+        assert_eq!(split_chunks(vec![b"{\"message\":\"no\"}"]).await, [Err(io::ErrorKind::InvalidData)]);
+        assert_eq!(split_chunks(vec![b"\x01\0\0\0\0\0\0\x04a"]).await, [Err(io::ErrorKind::UnexpectedEof)]);
     }
 }

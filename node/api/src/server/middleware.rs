@@ -1,5 +1,5 @@
-//! The steps that every request passes: API version, what the socket allows, choice between cluster and engine, share
-//! of the caller, timeout, metrics, and the log of what changes something.
+//! The middleware around every request: API version, read-only check, routing to the Docker Engine, per-caller limits,
+//! timeout, metrics and audit log.
 //!
 //! Events, followed output and `exec` have no timeout once their response has begun.
 
@@ -18,64 +18,64 @@ use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use tracing::Instrument;
 
-use super::api_version::{Asked, announced, strip_version, versioned};
+use super::api_version::{ApiVersion, max_version, split_version, strip_version};
 use super::caller::{Caller, FromPeer};
 use super::read_only;
-use crate::docker_proxy::routing::{Owner, owner};
+use crate::docker_proxy::routing::{Target, target};
 use crate::docker_proxy::{Engine, overlay};
 use crate::local::images::load::LoadQuery;
 use crate::{Api, ApiError};
 
 /// Timeout until a response begins, the request's body included.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same timeout for uploads, whose bodies are large, and for containers that have a grace to end.
-const LOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same timeout for large uploads, and for requests that wait for containers to stop.
+const LONG_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Upper bound on the bytes of a path in the log; a path that this would cut inside a character is logged whole.
 const PATH_BYTES_MAX: usize = 256;
 
 /// Upper bound on the bytes kept of a plain text error; the rest is dropped.
-const REFUSAL_BYTES_MAX: usize = 4096;
+const ERROR_BYTES_MAX: usize = 4096;
 
 /// Passes a request to its handler. Everything that is logged meanwhile, also by the event loop, carries the request's
 /// number.
-pub(crate) async fn pass(State(api): State<Api>, request: Request, next: Next) -> Response {
+pub(crate) async fn handle(State(api): State<Api>, request: Request, next: Next) -> Response {
     let path = request.uri().path();
     let span = tracing::info_span!(
         "request",
-        id = api.requests.fetch_add(1, Ordering::Relaxed) + 1,
+        id = api.request_count.fetch_add(1, Ordering::Relaxed) + 1,
         method = %request.method(),
         path = path.get(..PATH_BYTES_MAX).unwrap_or(path),
         node = request.extensions().get::<FromPeer>().map(|from| tracing::field::display(from.0)),
     );
-    answer(api, request, next).instrument(span).await
+    dispatch(api, request, next).instrument(span).await
 }
 
-async fn answer(api: Api, mut request: Request, next: Next) -> Response {
+async fn dispatch(api: Api, mut request: Request, next: Next) -> Response {
     let started = Instant::now();
     let method = request.method().clone();
     let caller = Caller::from_extensions(request.extensions());
-    let is_write = may_change(&method, request.uri().path());
+    let is_write = is_mutating(&method, request.uri().path());
     let outcome = match route(&api, &caller, &request) {
         Ok((Some(engine), uri)) => {
-            let answer = overlay::pass(&api, &engine, uri.path(), request).await;
-            Ok(answer.unwrap_or_else(IntoResponse::into_response))
+            let respond = overlay::forward(&api, &engine, uri.path(), request).await;
+            Ok(respond.unwrap_or_else(IntoResponse::into_response))
         }
         Ok((None, uri)) => {
-            if let Some((version, _)) = versioned(request.uri().path()) {
-                let asked = Asked(version.to_owned());
-                request.extensions_mut().insert(asked);
+            if let Some((version, _)) = split_version(request.uri().path()) {
+                let api_version = ApiVersion(version.to_owned());
+                request.extensions_mut().insert(api_version);
             }
             *request.uri_mut() = uri;
-            let outcome = run(&api, request, next).await;
-            Ok(as_message(outcome.unwrap_or_else(IntoResponse::into_response)).await)
+            let outcome = run_handler(&api, request, next).await;
+            Ok(text_error_to_json(outcome.unwrap_or_else(IntoResponse::into_response)).await)
         }
         Err(error) => Err(error),
     };
     let mut response = outcome.unwrap_or_else(IntoResponse::into_response);
     let headers = response.headers_mut();
-    let spoken = api.backend.engine().and_then(|engine| engine.last_spoken());
-    let version = announced(spoken.as_ref().map(|spoken| spoken.version.as_str()));
+    let engine_version = api.backend.engine().and_then(|engine| engine.cached_version());
+    let version = max_version(engine_version.as_ref().map(|engine_version| engine_version.version.as_str()));
     if let Ok(version) = HeaderValue::from_str(version) {
         headers.insert("api-version", version);
     }
@@ -99,14 +99,14 @@ async fn answer(api: Api, mut request: Request, next: Next) -> Response {
 /// allowed.
 fn route(api: &Api, caller: &Caller, request: &Request) -> Result<(Option<Arc<Engine>>, Uri), ApiError> {
     let uri = strip_version(request.uri())?;
-    if caller.reads_only {
+    if caller.read_only {
         read_only::check(request.method(), uri.path())?;
     }
     Ok((engine_for(api, request, &uri)?, uri))
 }
 
 /// Returns false for requests that only read, and for those that wait for a container or report the size of a terminal.
-fn may_change(method: &Method, path: &str) -> bool {
+fn is_mutating(method: &Method, path: &str) -> bool {
     !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
         && !path.ends_with("/wait")
         && !path.ends_with("/resize")
@@ -118,57 +118,62 @@ fn engine_for(api: &Api, request: &Request, uri: &Uri) -> Result<Option<Arc<Engi
     if request.extensions().get::<FromPeer>().is_some() {
         return Ok(None);
     }
-    match owner(request.method(), uri.path())? {
-        Owner::Cluster | Owner::Both => return Ok(None),
-        Owner::Engine => {}
+    match target(request.method(), uri.path())? {
+        Target::Cluster | Target::Both => return Ok(None),
+        Target::Engine => {}
     }
     let loads = uri.path() == "/images/load";
-    let loads_on_all = loads && Query::<LoadQuery>::try_from_uri(uri).is_ok_and(|Query(query)| query.on_all());
+    let loads_on_all =
+        loads && Query::<LoadQuery>::try_from_uri(uri).is_ok_and(|Query(query)| query.is_for_all_nodes());
     Ok((!loads_on_all).then_some(engine))
 }
 
 /// Turns plain text errors, which come from below the handlers, into the JSON that clients expect.
-async fn as_message(response: Response) -> Response {
-    let is_refusal = response.status().is_client_error() || response.status().is_server_error();
+async fn text_error_to_json(response: Response) -> Response {
+    let is_error = response.status().is_client_error() || response.status().is_server_error();
     let content = response.headers().get(header::CONTENT_TYPE);
-    if !is_refusal || !content.is_some_and(|content| content.as_bytes().starts_with(b"text/plain")) {
+    if !is_error || !content.is_some_and(|content| content.as_bytes().starts_with(b"text/plain")) {
         return response;
     }
     let status = response.status();
-    let text = axum::body::to_bytes(response.into_body(), REFUSAL_BYTES_MAX).await.unwrap_or_default();
+    let text = axum::body::to_bytes(response.into_body(), ERROR_BYTES_MAX).await.unwrap_or_default();
     ApiError::new(status, String::from_utf8_lossy(&text)).into_response()
 }
 
-async fn run(api: &Api, request: Request, next: Next) -> Result<Response, ApiError> {
-    // The place is held until the response begins. Streaming bodies are bounded by the limit on connections.
-    let place = api.room.try_take(Caller::from_extensions(request.extensions()).account());
-    let _place = place.ok_or_else(|| ApiError::unavailable("too many requests; try again"))?;
-    if api.backend.is_locked() && !is_open_while_locked(request.uri().path()) {
+async fn run_handler(api: &Api, request: Request, next: Next) -> Result<Response, ApiError> {
+    // The permit is held until the response begins. Streaming bodies are bounded by the limit on connections.
+    let permit = api.request_permits.try_take(Caller::from_extensions(request.extensions()).quota_key());
+    let _permit = permit.ok_or_else(|| ApiError::unavailable("too many requests; try again"))?;
+    if api.backend.is_locked() && !is_allowed_while_locked(request.uri().path()) {
         return Err(ApiError::locked());
     }
-    if let Some(missing) = api.backend.waiting_for().filter(|_| !is_about_the_daemon(request.uri().path())) {
+    if let Some(missing) = api.backend.waiting_for().filter(|_| !is_system_path(request.uri().path())) {
         return Err(ApiError::waiting(&missing));
     }
     let path = request.uri().path();
     let is_long = matches!(path, "/images/load" | "/images/create" | "/commit" | "/swarm/leave")
         || ["/archive", "/changes", "/stop", "/restart"].iter().any(|end| path.ends_with(end));
-    let limit = if is_long { LOAD_TIMEOUT } else { ANSWER_TIMEOUT };
-    within(limit, request, |request| next.run(request)).await
+    let limit = if is_long { LONG_RESPONSE_TIMEOUT } else { RESPONSE_TIMEOUT };
+    with_timeout(limit, request, |request| next.run(request)).await
 }
 
-/// Answers a request, or fails if the response does not begin within `limit`.
-async fn within<F>(limit: Duration, request: Request, answer: impl FnOnce(Request) -> F) -> Result<Response, ApiError>
+/// Handles a request, or fails if the response does not begin within `limit`.
+async fn with_timeout<F>(
+    limit: Duration,
+    request: Request,
+    respond: impl FnOnce(Request) -> F,
+) -> Result<Response, ApiError>
 where
     F: Future<Output = Response>,
 {
     let is_awaited = Arc::new(AtomicBool::new(false));
-    let request = request.map(|body| Body::new(Arriving { body, is_awaited: is_awaited.clone() }));
-    let answered = tokio::time::timeout(limit, answer(request)).await;
-    answered.map_err(|_| late(limit, is_awaited.load(Ordering::Relaxed)))
+    let request = request.map(|body| Body::new(TrackedBody { body, is_awaited: is_awaited.clone() }));
+    let answered = tokio::time::timeout(limit, respond(request)).await;
+    answered.map_err(|_| timeout_error(limit, is_awaited.load(Ordering::Relaxed)))
 }
 
 /// Returns the error for a timeout. It blames the client if its body had not arrived, else this node.
-fn late(limit: Duration, body_is_awaited: bool) -> ApiError {
+fn timeout_error(limit: Duration, body_is_awaited: bool) -> ApiError {
     let seconds = limit.as_secs();
     if body_is_awaited {
         let text = format!("the request's body did not arrive within {seconds} s");
@@ -179,12 +184,12 @@ fn late(limit: Duration, body_is_awaited: bool) -> ApiError {
 }
 
 /// A request's body that records if its reader is waiting for more data.
-struct Arriving {
+struct TrackedBody {
     body: Body,
     is_awaited: Arc<AtomicBool>,
 }
 
-impl hyper::body::Body for Arriving {
+impl hyper::body::Body for TrackedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -206,15 +211,14 @@ impl hyper::body::Body for Arriving {
     }
 }
 
-/// Returns true for the paths that are answered while the node's keys are locked: what the node is, and how to change
-/// that.
-fn is_open_while_locked(path: &str) -> bool {
+/// Returns true for the paths that a locked node serves: system information, unlocking and membership.
+fn is_allowed_while_locked(path: &str) -> bool {
     let swarm = ["/swarm/unlock", "/swarm/leave", "/swarm/init", "/swarm/join"];
-    swarm.contains(&path) || is_about_the_daemon(path)
+    swarm.contains(&path) || is_system_path(path)
 }
 
-/// Returns true for the paths that are answered whatever keeps the node from its cluster.
-fn is_about_the_daemon(path: &str) -> bool {
+/// Returns true for the paths that are served even while the node is locked or pending.
+fn is_system_path(path: &str) -> bool {
     ["/_ping", "/version", "/info", "/metrics"].contains(&path)
 }
 
@@ -230,16 +234,16 @@ mod tests {
             let _ = axum::body::to_bytes(request.into_body(), 100).await;
             std::future::pending().await
         };
-        let refused = |body: Body| async { within(limit, Request::new(body), read).await.unwrap_err() };
+        let refused = |body: Body| async { with_timeout(limit, Request::new(body), read).await.unwrap_err() };
         let slow_client = refused(silent()).await;
         let slow_node = refused(Body::from("whole")).await;
         assert_eq!(slow_client.status, StatusCode::REQUEST_TIMEOUT);
         assert_eq!(slow_client.message, "the request's body did not arrive within 0 s");
         assert_eq!(slow_node.status, StatusCode::SERVICE_UNAVAILABLE);
         // A body that the handler does not read causes no timeout of the client.
-        let unread = within(limit, Request::new(silent()), |_| std::future::pending()).await.unwrap_err();
+        let unread = with_timeout(limit, Request::new(silent()), |_| std::future::pending()).await.unwrap_err();
         assert_eq!(unread.status, StatusCode::SERVICE_UNAVAILABLE);
         let at_once = |_| std::future::ready(StatusCode::OK.into_response());
-        assert_eq!(within(limit, Request::new(silent()), at_once).await.unwrap().status(), StatusCode::OK);
+        assert_eq!(with_timeout(limit, Request::new(silent()), at_once).await.unwrap().status(), StatusCode::OK);
     }
 }

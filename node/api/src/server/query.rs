@@ -7,8 +7,8 @@ use shoal_protocol::{WallTime, json};
 
 use crate::ApiError;
 
-/// Parses a switch: empty, `0`, `no`, `false` and `none` are off, everything else is on.
-pub(crate) fn is_on(value: Option<&str>) -> bool {
+/// Parses a boolean as Docker does: empty, `0`, `no`, `false` and `none` are false, everything else is true.
+pub(crate) fn is_true(value: Option<&str>) -> bool {
     let value = value.unwrap_or_default().trim().to_ascii_lowercase();
     !matches!(value.as_str(), "" | "0" | "no" | "false" | "none")
 }
@@ -24,16 +24,16 @@ pub(crate) fn version(kind: &str, value: Option<&str>) -> Result<u64, ApiError> 
 }
 
 /// Parses a JSON body as Docker's engine does: `null` equals an object without fields.
-pub(crate) fn body<T: DeserializeOwned>(body: &str) -> Result<T, ApiError> {
+pub(crate) fn json_body<T: DeserializeOwned>(body: &str) -> Result<T, ApiError> {
     json::read(body).map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))
 }
 
-pub(crate) fn query_of<T: DeserializeOwned>(request: &Request) -> Result<T, ApiError> {
+pub(crate) fn parse_query<T: DeserializeOwned>(request: &Request) -> Result<T, ApiError> {
     Query::try_from_uri(request.uri()).map(|Query(query)| query).map_err(|error| ApiError::invalid(error.body_text()))
 }
 
-/// Parses a moment; an empty text and zero mean none.
-pub(crate) fn moment(name: &str, text: Option<&str>) -> Result<Option<WallTime>, ApiError> {
+/// Parses a Unix timestamp; an empty string and zero mean none.
+pub(crate) fn parse_timestamp(name: &str, text: Option<&str>) -> Result<Option<WallTime>, ApiError> {
     let moment = text.filter(|text| !text.is_empty()).map(|text| parse_seconds(name, text)).transpose()?;
     Ok(moment.filter(|moment| moment.0 > 0))
 }
@@ -64,7 +64,7 @@ mod tests {
             (Some("1"), true),
             (Some("true"), true),
         ] {
-            assert_eq!(is_on(value), on, "{value:?}");
+            assert_eq!(is_true(value), on, "{value:?}");
         }
         assert_eq!(version("service", Some("12")), Ok(12));
         assert_eq!(

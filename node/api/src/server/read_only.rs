@@ -1,17 +1,17 @@
-//! What a socket that only reads answers: the state of the cluster and of this node's containers, without secrets,
-//! tokens, files of containers and programs in them. Pure.
+//! The allowlist of read-only sockets: the state of the cluster and of this node's containers, but no secrets, tokens,
+//! container files or exec. Pure.
 //!
-//! Everything is refused that is not listed, so a new path is closed until somebody has thought about it.
+//! Paths that are not listed are rejected, so a new route is closed by default.
 
 use axum::http::{Method, StatusCode};
 
 use crate::ApiError;
 
-/// The paths that are open, without the API version. `*` stands for one part of a path, `**` for the name of an image,
-/// which has any number.
+/// The allowed paths, without the API version. `*` matches one segment; `**` matches an image name of any number of
+/// segments.
 ///
 /// Secrets have names and labels here, and never data, as in the whole API. The tokens in `/swarm` are left out.
-const OPEN: [&str; 40] = [
+const ALLOWED_PATHS: [&str; 40] = [
     "/",
     "/shoal/images",
     "/shoal/page",
@@ -54,28 +54,28 @@ const OPEN: [&str; 40] = [
     "/volumes/*",
 ];
 
-/// Refuses a request that a socket which only reads does not answer; `path` has no version.
-pub(crate) fn check(method: &Method, path: &str) -> Result<(), ApiError> {
-    let refusal = |why: &str| {
-        let text = format!("{method} {path}: this socket only reads, and {why}; use one that --host names");
+/// Rejects a request that is not allowed on a read-only socket; `path` has no version.
+pub(super) fn check(method: &Method, path: &str) -> Result<(), ApiError> {
+    let forbidden = |why: &str| {
+        let text = format!("{method} {path}: this socket only reads, and {why}; use a socket from --host");
         Err(ApiError::new(StatusCode::FORBIDDEN, text))
     };
     if !matches!(*method, Method::GET | Method::HEAD) {
-        return refusal("this request may change something");
+        return forbidden("this request may change something");
     }
-    if !OPEN.iter().any(|open| is_like(path, open)) {
-        return refusal("it gives out no tokens, keys, files or programs of containers");
+    if !ALLOWED_PATHS.iter().any(|pattern| matches_pattern(path, pattern)) {
+        return forbidden("it does not expose tokens, keys, container files or exec");
     }
     Ok(())
 }
 
-fn is_like(path: &str, open: &str) -> bool {
-    if let Some((before, after)) = open.split_once("**") {
+fn matches_pattern(path: &str, pattern: &str) -> bool {
+    if let Some((before, after)) = pattern.split_once("**") {
         let name = path.strip_prefix(before).and_then(|rest| rest.strip_suffix(after));
         return name.is_some_and(|name| !name.is_empty());
     }
     let mut parts = path.split('/');
-    let mut wanted = open.split('/');
+    let mut wanted = pattern.split('/');
     loop {
         match (parts.next(), wanted.next()) {
             (None, None) => return true,

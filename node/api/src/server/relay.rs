@@ -1,5 +1,5 @@
-//! Forwards requests to the engine or to another node, and joins the two connections if they are upgraded: for `exec`,
-//! `attach` and a build's session.
+//! Reverse proxy helpers for requests to the engine or a peer: hop-by-hop headers, and splicing of upgraded connections
+//! for `exec`, `attach` and build sessions.
 
 use std::io;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use crate::ApiError;
 use crate::listen::Hangup;
 
-/// Headers that concern a single connection. Source: RFC 9110, section 7.6.1.
+/// The hop-by-hop headers. Source: RFC 9110, section 7.6.1.
 const HOP_BY_HOP: [HeaderName; 8] = [
     header::CONNECTION,
     header::PROXY_AUTHENTICATE,
@@ -26,30 +26,29 @@ const HOP_BY_HOP: [HeaderName; 8] = [
     HeaderName::from_static("keep-alive"),
 ];
 
-/// Time that a client has to close its end after the other side has closed.
-pub(crate) const CLOSE_MAX: Duration = Duration::from_secs(2);
+/// Time that a client has to close its end after the upstream has closed.
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Bytes that are read at once.
+/// Size of the copy buffer.
 const BUFFER_BYTES: usize = 32 * 1024;
 
-/// In a request: the time after which its client is dropped if it takes no data.
+/// A request extension: the timeout after which a client that does not read is dropped.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct StallMax(pub(crate) Duration);
+pub(crate) struct WriteTimeout(pub(crate) Duration);
 
-/// Removes the headers that concern a single connection.
+/// Removes the hop-by-hop headers.
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
     for name in HOP_BY_HOP {
         headers.remove(name);
     }
 }
 
-/// Returns a client's request in the form in which it is forwarded: without the headers that concern the client's
-/// connection.
-pub(crate) fn outgoing(request: Request) -> Result<Request, ApiError> {
+/// Converts a client's request into the request for the upstream, without hop-by-hop headers.
+pub(crate) fn upstream_request(request: Request) -> Result<Request, ApiError> {
     let (mut parts, body) = request.into_parts();
     let upgrade = parts.headers.get(header::UPGRADE).cloned();
     remove_hop_by_hop(&mut parts.headers);
-    // This node answers `Expect: 100-continue` itself, as soon as the other side reads the body.
+    // This node answers `Expect: 100-continue` itself, as soon as the upstream reads the body.
     parts.headers.remove(header::EXPECT);
     if let Some(protocol) = upgrade {
         parts.headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
@@ -67,60 +66,63 @@ pub(crate) fn outgoing(request: Request) -> Result<Request, ApiError> {
 }
 
 /// A client that has asked for an upgrade of its connection.
-pub(crate) struct Client {
+pub(crate) struct PendingUpgrade {
     upgrade: OnUpgrade,
     hangup: Option<Hangup>,
-    stall_max: Option<Duration>,
+    write_timeout: Option<Duration>,
 }
 
-impl Client {
+impl PendingUpgrade {
     /// Returns the client of a request; `None` if it did not ask for an upgrade.
     pub(crate) fn from_request(request: &mut Request) -> Option<Self> {
         let hangup = request.extensions().get::<Hangup>().cloned();
-        let stall_max = request.extensions().get::<StallMax>().map(|StallMax(time)| *time);
-        let asks = request.headers().contains_key(header::UPGRADE);
-        asks.then(|| Self { upgrade: hyper::upgrade::on(request), hangup, stall_max })
+        let write_timeout = request.extensions().get::<WriteTimeout>().map(|WriteTimeout(time)| *time);
+        let wants_upgrade = request.headers().contains_key(header::UPGRADE);
+        wants_upgrade.then(|| Self { upgrade: hyper::upgrade::on(request), hangup, write_timeout })
     }
 
-    /// Joins the client with the other side, which has accepted the upgrade. `held` is dropped when their connection
-    /// ends.
-    pub(crate) fn join<B>(self, answer: &mut Response<B>, held: impl Send + 'static) {
-        let far = hyper::upgrade::on(answer);
+    /// Splices the client's connection with the upstream's, which has accepted the upgrade. `guard` is dropped when
+    /// they close.
+    pub(crate) fn splice<B>(self, response: &mut Response<B>, guard: impl Send + 'static) {
+        let upstream = hyper::upgrade::on(response);
         tokio::spawn(async move {
-            let _held = held;
-            match futures::future::try_join(self.upgrade, far).await {
-                Ok((client, far)) => carry(TokioIo::new(client), TokioIo::new(far), self.hangup, self.stall_max).await,
+            let _guard = guard;
+            match futures::future::try_join(self.upgrade, upstream).await {
+                Ok((client, upstream)) => {
+                    copy_bidirectional(TokioIo::new(client), TokioIo::new(upstream), self.hangup, self.write_timeout)
+                        .await
+                }
                 Err(error) => tracing::debug!(%error, "failed to upgrade a connection"),
             }
         });
     }
 }
 
-/// Copies bytes in both directions until the other side has finished or the client is gone.
+/// Copies bytes in both directions until the upstream has finished or the client is gone.
 ///
 /// A client that has finished sending may still read: `echo x | docker exec -i …` waits for the output. So the end of
-/// its input is passed on, and `hangup` detects if the client disconnects.
-async fn carry<C, F>(client: C, far: F, hangup: Option<Hangup>, stall_max: Option<Duration>)
+/// its input is forwarded, and `hangup` detects if the client disconnects.
+async fn copy_bidirectional<C, F>(client: C, upstream: F, hangup: Option<Hangup>, write_timeout: Option<Duration>)
 where
     C: AsyncRead + AsyncWrite,
     F: AsyncRead + AsyncWrite,
 {
     let (mut from_client, mut to_client) = tokio::io::split(client);
-    let (mut from_far, mut to_far) = tokio::io::split(far);
+    let (mut from_upstream, mut to_upstream) = tokio::io::split(upstream);
     let inbound = async {
-        // The other side may still send data after it has stopped reading.
-        let _ = tokio::io::copy(&mut from_client, &mut to_far).await;
-        let _ = to_far.shutdown().await;
+        // The upstream may still send data after it has stopped reading.
+        let _ = tokio::io::copy(&mut from_client, &mut to_upstream).await;
+        let _ = to_upstream.shutdown().await;
         let _ = tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await;
         match hangup {
-            Some(hangup) => hangup.gone().await,
+            Some(hangup) => hangup.closed().await,
             None => std::future::pending().await,
         }
     };
     let outbound = async {
         let mut buffer = vec![0; BUFFER_BYTES];
-        while let Ok(count @ 1..) = from_far.read(&mut buffer).await {
-            if write_within(&mut to_client, &buffer[..count], stall_max).await.is_err() {
+        while let Ok(count @ 1..) = from_upstream.read(&mut buffer).await {
+            if write_with_timeout(&mut to_client, &buffer[..count], write_timeout).await.is_err() {
                 return;
             }
         }
@@ -130,11 +132,11 @@ where
         () = inbound => {}
         () = outbound => {}
     }
-    drain(&mut from_client, CLOSE_MAX).await;
+    drain(&mut from_client, CLOSE_TIMEOUT).await;
 }
 
 /// Writes and flushes some bytes. Fails if that takes longer than `limit`.
-pub(crate) async fn write_within(
+pub(crate) async fn write_with_timeout(
     client: &mut (impl AsyncWrite + Unpin),
     bytes: &[u8],
     limit: Option<Duration>,
@@ -164,11 +166,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_of_the_clients_connection_are_not_passed_on() {
+    fn hop_by_hop_headers_are_not_forwarded() {
         let request = |headers: &[(&str, &str)]| {
             let request = Request::builder().method(Method::POST).uri("http://there/v1.41/build?t=a%20b");
             let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-            outgoing(request.body(Body::empty()).unwrap()).unwrap()
+            upstream_request(request.body(Body::empty()).unwrap()).unwrap()
         };
         let plain = request(&[
             ("connection", "keep-alive"),

@@ -10,7 +10,7 @@ use crate::server::caller::FromPeer;
 use crate::{Api, ApiError};
 
 /// `GET /shoal/layers/{digest}`, for another node that pulls an image.
-pub(crate) async fn layer(
+pub(super) async fn layer(
     State(api): State<Api>,
     Path(digest): Path<String>,
     peer: Option<Extension<FromPeer>>,

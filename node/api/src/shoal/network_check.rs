@@ -9,11 +9,11 @@ use shoal_control::quota::Limits;
 use shoal_protocol::docker_api::NodeReach;
 
 use crate::server::caller::{Caller, FromPeer};
-use crate::server::fan_out::{NODES_AT_ONCE, hostname, nodes_to_ask, query_node};
+use crate::server::fan_out::{CONCURRENT_NODES_MAX, hostname, query_node, target_nodes};
 use crate::{Api, ApiError};
 
-/// Checks that this node runs at once. Further ones wait for their turn.
-pub(crate) const CHECKS: Limits = Limits { total: 3, each: 1, own: 1 };
+/// Limits on concurrent checks on this node. Further checks wait.
+pub(crate) const CHECK_LIMITS: Limits = Limits { total: 3, each: 1, own: 1 };
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct CheckQuery {
@@ -35,12 +35,12 @@ pub(crate) async fn check(
     // Service names consist of letters, digits, dots and dashes, so they need no escaping.
     let query = service.as_ref().map_or_else(String::new, |service| format!("?service={service}"));
     let path = format!("{}{query}", request.uri().path());
-    let account = Caller::from_extensions(request.extensions()).account();
-    let nodes = nodes_to_ask(&api, peer.is_some()).await?;
+    let quota_key = Caller::from_extensions(request.extensions()).quota_key();
+    let nodes = target_nodes(&api, peer.is_some()).await?;
     let found = stream::iter(nodes).map(async |(node, is_me)| {
         let reach = NodeReach { id: node.id.to_string(), hostname: hostname(&node), ..NodeReach::default() };
         let found = if is_me {
-            let _turn = api.checks.acquire(account).await;
+            let _permit = api.network_check_permits.acquire(quota_key).await;
             api.backend.check_networks(service.clone()).await
         } else {
             query_node::<NodeReach>(&api, &node, &path).await.and_then(|found| match &*found.error {
@@ -53,5 +53,5 @@ pub(crate) async fn check(
             Err(error) => NodeReach { error: error.message, ..reach },
         }
     });
-    Ok(Json(found.buffered(NODES_AT_ONCE).collect().await))
+    Ok(Json(found.buffered(CONCURRENT_NODES_MAX).collect().await))
 }

@@ -20,7 +20,7 @@ use tokio::sync::Mutex;
 use self::contents::{Contents, TASKS_MAX};
 use self::html::Html;
 use crate::server::frames;
-use crate::snapshot::{Pick, PickTasks, Want};
+use crate::snapshot::{Selector, SnapshotQuery, TaskSelector};
 use crate::{Api, ApiError, logs};
 
 mod contents;
@@ -28,7 +28,7 @@ mod html;
 mod usage;
 
 /// Age up to which contents are reused. So the node renders them at most once in this time, however many browsers ask.
-const FRESH: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Number of lines that the page shows of a task's output.
 const LOG_LINES: usize = 500;
@@ -37,7 +37,7 @@ const STYLE: &str = include_str!("page/page.css");
 const SCRIPT: &str = include_str!("page/page.js");
 
 /// The content security policy, which allows the page's own style and script and nothing else.
-static POLICY: LazyLock<HeaderValue> = LazyLock::new(|| {
+static CONTENT_SECURITY_POLICY: LazyLock<HeaderValue> = LazyLock::new(|| {
     let hash = |text: &str| format!("'sha256-{}'", STANDARD.encode(Sha256::digest(text)));
     let policy = format!(
         "default-src 'none'; style-src {}; script-src {}; connect-src 'self'; img-src data:; base-uri 'none'; \
@@ -45,20 +45,20 @@ static POLICY: LazyLock<HeaderValue> = LazyLock::new(|| {
         hash(STYLE),
         hash(SCRIPT)
     );
-    HeaderValue::from_str(&policy).expect("hashes in base64 can stand in a header")
+    HeaderValue::from_str(&policy).expect("base64 is valid in a header value")
 });
 
-/// What the requests of all browsers share.
+/// The cache that all requests for the page share.
 #[derive(Debug, Default)]
-pub(crate) struct Latest {
-    /// The last rendered contents, which all requests within [`FRESH`] get.
-    shown: Mutex<Option<(Instant, Shown)>>,
-    readings: usage::Readings,
+pub(crate) struct PageCache {
+    /// The last rendered contents, which all requests within [`CACHE_TTL`] get.
+    rendered: Mutex<Option<(Instant, Rendered)>>,
+    usage: usage::UsageCache,
 }
 
 /// The rendered contents, with the HTTP status and the page's title.
 #[derive(Debug, Clone)]
-struct Shown {
+struct Rendered {
     status: StatusCode,
     title: String,
     contents: String,
@@ -66,47 +66,47 @@ struct Shown {
 
 /// `GET /`.
 pub(crate) async fn show(State(api): State<Api>) -> Response {
-    let shown = latest(&api).await;
+    let rendered = render_cached(&api).await;
     let mut page = Html::default();
     page.markup("<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">")
         .markup("<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">")
         .markup("<noscript><meta http-equiv=\"refresh\" content=\"5\"></noscript>")
         .markup("<link rel=\"icon\" href=\"data:,\"><title>")
-        .text(&shown.title)
+        .text(&rendered.title)
         .markup("</title><style>")
         .markup(STYLE)
         .markup("</style></head><body><header><h1>shoal</h1><span class=\"quiet\">as seen by ")
-        .text(&shown.title)
+        .text(&rendered.title)
         .markup("</span><span id=\"lost\" class=\"bad\" role=\"status\"></span></header><main>");
     let page = page.into_text()
-        + &shown.contents
+        + &rendered.contents
         + "</main><footer>Read-only. Use <code>shoal</code> to make changes.</footer><script>"
         + SCRIPT
         + "</script></body></html>\n";
-    answer(shown.status, page)
+    html_response(rendered.status, page)
 }
 
 /// `GET /shoal/page`.
 pub(crate) async fn show_contents(State(api): State<Api>) -> Response {
-    let shown = latest(&api).await;
-    answer(shown.status, shown.contents)
+    let rendered = render_cached(&api).await;
+    html_response(rendered.status, rendered.contents)
 }
 
-/// `GET /shoal/page/log/{id}`: the end of a task's output, as text in which a browser runs nothing.
+/// `GET /shoal/page/log/{id}`: the tail of a task's log, as plain text.
 pub(crate) async fn show_log(State(api): State<Api>, Path(task): Path<String>) -> Result<Response, ApiError> {
-    let lines = logs::last_lines(api, &task, LOG_LINES).await?;
+    let lines = logs::tail(api, &task, LOG_LINES).await?;
     let text = lines.map_ok(|line| frames::unframe(&line).map(|(_, text)| text).unwrap_or_default());
     Ok((headers("text/plain; charset=utf-8"), Body::from_stream(text)).into_response())
 }
 
-fn answer(status: StatusCode, html: String) -> Response {
+fn html_response(status: StatusCode, html: String) -> Response {
     (status, headers("text/html; charset=utf-8"), html).into_response()
 }
 
 fn headers(content: &'static str) -> HeaderMap {
     let mut headers = HeaderMap::new();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content));
-    headers.insert(header::CONTENT_SECURITY_POLICY, POLICY.clone());
+    headers.insert(header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY.clone());
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(header::X_FRAME_OPTIONS, HeaderValue::from_static("DENY"));
@@ -115,47 +115,47 @@ fn headers(content: &'static str) -> HeaderMap {
 }
 
 /// Returns the contents, rendered again if they are too old. Concurrent requests wait for the same rendering.
-async fn latest(api: &Api) -> Shown {
-    let mut latest = api.page.shown.lock().await;
-    if let Some((made, shown)) = &*latest
-        && made.elapsed() < FRESH
+async fn render_cached(api: &Api) -> Rendered {
+    let mut cached = api.page_cache.rendered.lock().await;
+    if let Some((rendered_at, rendered)) = &*cached
+        && rendered_at.elapsed() < CACHE_TTL
     {
-        return shown.clone();
+        return rendered.clone();
     }
     let title = api.backend.node_status().hostname;
-    let shown = match read_contents(api).await {
-        Ok(contents) => Shown { status: StatusCode::OK, title, contents: contents.render().into_text() },
+    let rendered = match read_contents(api).await {
+        Ok(contents) => Rendered { status: StatusCode::OK, title, contents: contents.render().into_text() },
         Err(error) => {
             let mut html = Html::default();
             html.markup("<section><h2>The cluster cannot be shown</h2><p>")
                 .text(&error.message)
                 .markup("</p></section>");
-            Shown { status: error.status, title, contents: html.into_text() }
+            Rendered { status: error.status, title, contents: html.into_text() }
         }
     };
-    *latest = Some((Instant::now(), shown.clone()));
-    shown
+    *cached = Some((Instant::now(), rendered.clone()));
+    rendered
 }
 
 async fn read_contents(api: &Api) -> Result<Contents, ApiError> {
-    let want = Want {
-        nodes: Pick::All,
-        services: Pick::All,
+    let selection = SnapshotQuery {
+        nodes: Selector::All,
+        services: Selector::All,
         counts: true,
-        tasks: PickTasks::Foremost(TASKS_MAX),
+        tasks: TaskSelector::Top(TASKS_MAX),
         states: true,
-        ..Want::default()
+        ..SnapshotQuery::default()
     };
     Ok(Contents {
-        snapshot: api.backend.snapshot(want).await?,
+        snapshot: api.backend.snapshot(selection).await?,
         status: api.backend.status().await?,
-        events: api.backend.events().listen().before,
-        loads: usage::latest(api),
+        events: api.backend.events().subscribe().history,
+        usage: usage::latest(api),
         now: api.backend.now(),
     })
 }
 
 /// Returns a number with its noun: `1 node`, `2 nodes`.
-fn counted(count: impl Display + PartialEq<usize>, one: &'static str, many: &'static str) -> String {
+fn pluralize(count: impl Display + PartialEq<usize>, one: &'static str, many: &'static str) -> String {
     format!("{count} {}", if count == 1 { one } else { many })
 }

@@ -11,43 +11,43 @@ use shoal_identity::{Backup, BackupError};
 use zeroize::Zeroizing;
 
 use crate::server::query;
-use crate::snapshot::Want;
+use crate::snapshot::SnapshotQuery;
 use crate::swarm::cluster;
 use crate::{Api, ApiError};
 
 /// `POST /shoal/recover`: the cluster continues from this manager's state alone.
-pub(crate) async fn recover(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
+pub(super) async fn recover(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
     let unsure = api.backend.recover().await?;
-    let node = api.backend.snapshot(Want::default()).await?.me;
+    let node = api.backend.snapshot(SnapshotQuery::default()).await?.me;
     Ok(Json(json!({"Node": node, "Unsure": unsure})))
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Sealing {
+struct BackupRequest {
     passphrase: String,
 }
 
 /// `POST /shoal/backup`: returns a backup, encrypted with the passphrase in the body.
-pub(crate) async fn backup(State(api): State<Api>, body: String) -> Result<impl IntoResponse, ApiError> {
+pub(super) async fn backup(State(api): State<Api>, body: String) -> Result<impl IntoResponse, ApiError> {
     let body = Zeroizing::new(body);
     // The parser's message could quote the passphrase, so it is left out.
-    let sealing: Sealing = serde_json::from_str(&body).map_err(|_| ApiError::invalid("invalid JSON"))?;
-    let passphrase = Zeroizing::new(sealing.passphrase);
+    let request: BackupRequest = serde_json::from_str(&body).map_err(|_| ApiError::invalid("invalid JSON"))?;
+    let passphrase = Zeroizing::new(request.passphrase);
     let backup = api.backend.backup().await?;
-    let sealed = apart(move || backup.seal(passphrase.as_bytes())).await?;
+    let sealed = run_blocking(move || backup.seal(passphrase.as_bytes())).await?;
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], sealed))
 }
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct RestoreQuery {
+pub(super) struct RestoreQuery {
     availability: Option<String>,
     force: Option<String>,
 }
 
 /// `POST /shoal/restore`: restores a cluster from a backup. The body is the passphrase, a line feed and the backup.
 /// Returns the time at which the backup was made.
-pub(crate) async fn restore(
+pub(super) async fn restore(
     State(api): State<Api>,
     Query(query): Query<RestoreQuery>,
     body: Bytes,
@@ -55,14 +55,14 @@ pub(crate) async fn restore(
     let availability = cluster::availability(query.availability.as_deref().unwrap_or_default())?;
     let end = body.iter().position(|byte| *byte == b'\n');
     let end = end.ok_or_else(|| ApiError::invalid("expected a passphrase, a line feed and a backup"))?;
-    let backup = apart(move || Backup::open(&body[end + 1..], &body[..end])).await?;
-    let made = backup.made;
-    api.backend.restore(backup, availability, query::is_on(query.force.as_deref())).await?;
-    Ok(Json(made.to_string()))
+    let backup = run_blocking(move || Backup::open(&body[end + 1..], &body[..end])).await?;
+    let created = backup.made;
+    api.backend.restore(backup, availability, query::is_true(query.force.as_deref())).await?;
+    Ok(Json(created.to_string()))
 }
 
 /// Runs work that needs much processor time on a blocking thread, so that it does not delay other requests.
-async fn apart<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, ApiError> {
     match tokio::task::spawn_blocking(work).await {

@@ -4,24 +4,28 @@ use axum::Json;
 use axum::extract::State;
 use shoal_protocol::value::UpdateState;
 
-use crate::snapshot::{LeaseReport, Pick, ServiceView, Want};
+use crate::snapshot::{LeaseReport, Selector, ServiceView, SnapshotQuery};
 use crate::{Api, ApiError, StatusReport};
 
 /// `GET /shoal/status`.
 pub(super) async fn status(State(api): State<Api>) -> Result<Json<StatusReport>, ApiError> {
     let mut report = api.backend.status().await?;
-    // Version 0.1 began with another name for the catalog lease, which programs may look for.
+    // Early builds of version 0.1 called the catalog lease `registry`, and clients may still look for that name.
     let catalog = report.leases.iter().find(|lease| lease.lease == "catalog").cloned();
     report.leases.extend(catalog.map(|lease| LeaseReport { lease: "registry".to_owned(), ..lease }));
-    let want = Want { lacking: Some(api.backend.now()), services: Pick::All, ..Want::default() };
-    let snapshot = api.backend.snapshot(want).await?;
-    report.notes.extend(snapshot.services.iter().filter_map(paused).chain(snapshot.notes));
-    report.services = snapshot.lacking;
+    let selection = SnapshotQuery {
+        under_replicated_at: Some(api.backend.now()),
+        services: Selector::All,
+        ..SnapshotQuery::default()
+    };
+    let snapshot = api.backend.snapshot(selection).await?;
+    report.notes.extend(snapshot.services.iter().filter_map(paused_update_note).chain(snapshot.notes));
+    report.services = snapshot.under_replicated;
     Ok(Json(report))
 }
 
-/// Returns a note if the update of a service is paused. Its old tasks go on, so it lacks none.
-fn paused(service: &ServiceView) -> Option<String> {
+/// Returns a note if the update of a service is paused. Its old tasks keep running, so it is not under-replicated.
+fn paused_update_note(service: &ServiceView) -> Option<String> {
     let status = service.object.progress_of_update(service.progress.as_ref())?;
     let is_paused = matches!(status.state, UpdateState::Paused | UpdateState::RollbackPaused);
     is_paused.then(|| format!("service {}: {}", service.spec.name, status.message))

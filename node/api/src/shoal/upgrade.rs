@@ -1,4 +1,4 @@
-//! `/shoal/upgrade`: which versions the nodes run, and the end of an upgrade.
+//! `/shoal/upgrade`: lists the versions of the nodes, and finishes a rolling upgrade.
 
 use axum::Json;
 use axum::extract::State;
@@ -8,12 +8,12 @@ use shoal_protocol::docker_api::{NodeVersion, Upgrade};
 use shoal_protocol::write::Write;
 
 use crate::snapshot::status::is_behind;
-use crate::snapshot::{NodeView, Pick, Want};
+use crate::snapshot::{NodeView, Selector, SnapshotQuery};
 use crate::{Api, ApiError};
 
 /// `GET /shoal/upgrade`.
-pub(crate) async fn show(State(api): State<Api>) -> Result<Json<Upgrade>, ApiError> {
-    let snapshot = api.backend.snapshot(Want { nodes: Pick::All, ..Want::default() }).await?;
+pub(super) async fn show(State(api): State<Api>) -> Result<Json<Upgrade>, ApiError> {
+    let snapshot = api.backend.snapshot(SnapshotQuery { nodes: Selector::All, ..SnapshotQuery::default() }).await?;
     let version = |node: &NodeView| NodeVersion {
         id: node.id.to_string(),
         hostname: node.hostname().to_owned(),
@@ -28,7 +28,7 @@ pub(crate) async fn show(State(api): State<Api>) -> Result<Json<Upgrade>, ApiErr
 }
 
 /// `POST /shoal/upgrade`: finishes the upgrade to the version of this node.
-pub(crate) async fn finish(State(api): State<Api>) -> Result<StatusCode, ApiError> {
+pub(super) async fn finish(State(api): State<Api>) -> Result<StatusCode, ApiError> {
     api.backend.write(Write::RaiseLevel { to: Level::OWN }).await?;
     Ok(StatusCode::OK)
 }

@@ -7,9 +7,9 @@ use axum::routing::{delete, get, post};
 use crate::Api;
 use crate::local::images;
 
-pub(crate) mod cluster_routes;
-pub(crate) mod move_coordinator;
-pub(crate) mod move_plan;
+mod cluster_routes;
+mod move_coordinator;
+mod move_plan;
 pub(crate) mod peer_routes;
 
 /// Returns the routes for volumes on any node, and `/shoal/images`, which takes the same `?node=`.
@@ -23,7 +23,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
             get(cluster_routes::archive).post(cluster_routes::restore).layer(DefaultBodyLimit::disable()),
         )
         .route("/shoal/volumes/{name}/copy", post(cluster_routes::copy))
-        .route_layer(axum::middleware::from_fn_with_state(api.clone(), cluster_routes::pass_to_node));
+        .route_layer(axum::middleware::from_fn_with_state(api.clone(), cluster_routes::forward_to_node));
     Router::new()
         .merge(on_named_node)
         .route("/shoal/volumes", get(cluster_routes::list))
@@ -33,7 +33,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/volumes/{name}/take", post(peer_routes::receive_volume))
         .route("/shoal/moves/{ticket}/finish", post(peer_routes::finish))
         .route("/shoal/moves/{ticket}/files", post(peer_routes::files))
-        .route("/shoal/moves/{ticket}/give", post(peer_routes::give))
+        .route("/shoal/moves/{ticket}/give", post(peer_routes::hand_over))
         .route("/shoal/moves/{ticket}/confirm", post(peer_routes::confirm))
         .route("/shoal/moves/{ticket}/decline", post(peer_routes::decline))
 }

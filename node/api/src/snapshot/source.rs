@@ -15,8 +15,8 @@ use shoal_protocol::value::{ServiceObject, Slot, SlotTask};
 use shoal_protocol::{NodeId, ObjectId, ServiceId, TaskState, codec};
 
 use super::{
-    Counts, NodeState, NodeView, ObjectView, Pick, PickTasks, ServiceView, Snapshot, TaskView, Want, effective_state,
-    find_all,
+    NodeState, NodeView, ObjectView, Selector, ServiceView, Snapshot, SnapshotQuery, TaskCounts, TaskSelector,
+    TaskView, effective_state, find_all,
 };
 
 mod task_lookup;
@@ -25,9 +25,9 @@ mod unreadable;
 mod volume_copies;
 
 /// A task with its service and slot.
-type FoundTask<'a> = (ServiceId, SlotName, &'a SlotTask);
+type TaskRef<'a> = (ServiceId, SlotName, &'a SlotTask);
 
-/// The data from which snapshots are made: the replicated state and what the node knows beside it.
+/// The data from which snapshots are made: the replicated state and the node's view of the cluster.
 pub struct Source<'a> {
     /// The replicated state of this node.
     pub store: &'a Store,
@@ -44,27 +44,27 @@ pub struct Source<'a> {
 }
 
 impl Source<'_> {
-    /// Copies the parts of the replicated state that `want` asks for.
-    pub fn snapshot(&self, want: &Want) -> Snapshot {
-        let (tasks, tasks_left_out) = match want.tasks {
-            PickTasks::Foremost(most) => self.foremost(most),
-            ref pick => (self.tasks(pick), 0),
+    /// Copies the parts of the replicated state that `query` asks for.
+    pub fn snapshot(&self, query: &SnapshotQuery) -> Snapshot {
+        let (tasks, tasks_left_out) = match query.tasks {
+            TaskSelector::Top(limit) => self.top_tasks(limit),
+            ref selector => (self.tasks(selector), 0),
         };
-        let mut services = self.picked_services(&want.services);
+        let mut services = self.select_services(&query.services);
         services.extend(tasks.iter().map(|task| task.service));
-        let up = if want.counts { self.up() } else { BTreeSet::new() };
+        let up = if query.counts { self.live_nodes() } else { BTreeSet::new() };
         let services = services.into_iter().filter_map(|id| {
             let (object, spec, unreadable) = match (self.store.service(id), self.store.service_spec(id)) {
                 (Some(object), Some(spec)) => (object.clone(), spec.clone(), None),
                 _ => self.unreadable_service(id).map(|(object, spec, reason)| (object, spec, Some(reason)))?,
             };
             let progress = self.store.progress(id).cloned();
-            let counts = if want.counts { self.counts(id, &object, &spec.mode, &up) } else { Counts::default() };
+            let counts = if query.counts { self.counts(id, &object, &spec.mode, &up) } else { TaskCounts::default() };
             let addresses = self.virtual_addresses(id);
             Some(ServiceView { id, object, spec, unreadable, addresses, progress, counts })
         });
-        let nodes = self.picked_nodes(&want.nodes).into_iter().filter_map(|id| self.node(id));
-        let (states, running) = if want.states { self.states() } else { Default::default() };
+        let nodes = self.select_nodes(&query.nodes).into_iter().filter_map(|id| self.node(id));
+        let (states, running) = if query.states { self.states() } else { Default::default() };
         Snapshot {
             me: self.me,
             role: self.role,
@@ -74,17 +74,17 @@ impl Source<'_> {
             nodes: nodes.collect(),
             services: services.collect(),
             tasks,
-            tasks_left_out,
+            tasks_omitted: tasks_left_out,
             states,
             running,
-            lacking: want.lacking.map(|now| self.lacking(now)).unwrap_or_default(),
-            notes: want.lacking.map(|_| self.data_notes()).unwrap_or_default(),
-            objects: want.objects.as_ref().map_or_else(Vec::new, |(kind, pick)| self.objects(*kind, pick)),
+            under_replicated: query.under_replicated_at.map(|now| self.under_replicated(now)).unwrap_or_default(),
+            notes: query.under_replicated_at.map(|_| self.data_notes()).unwrap_or_default(),
+            objects: query.objects.as_ref().map_or_else(Vec::new, |(kind, selector)| self.objects(*kind, selector)),
         }
     }
 
     fn states(&self) -> (BTreeMap<TaskState, u64>, BTreeMap<NodeId, u64>) {
-        let up = self.up();
+        let up = self.live_nodes();
         let mut states = BTreeMap::new();
         let mut running = BTreeMap::new();
         for (_, _, task) in self.all_tasks() {
@@ -103,25 +103,25 @@ impl Source<'_> {
         effective_state(task, report, node_down)
     }
 
-    /// Returns at most `most` tasks, the most important first, and the number of those left out. Copies only the
+    /// Returns at most `limit` tasks, the most important first, and the number of those left out. Copies only the
     /// returned ones.
-    fn foremost(&self, most: usize) -> (Vec<TaskView>, usize) {
-        let up = self.up();
-        let mut ranked: [Vec<FoundTask<'_>>; 3] = Default::default();
+    fn top_tasks(&self, limit: usize) -> (Vec<TaskView>, usize) {
+        let up = self.live_nodes();
+        let mut ranked: [Vec<TaskRef<'_>>; 3] = Default::default();
         for found in self.all_tasks() {
             if let Some(rank) = rank(found.2, self.state_of(found.2, &up)) {
                 ranked[rank].push(found);
             }
         }
-        let fitting = ranked.iter().map(Vec::len).sum::<usize>();
-        let mut seen = BTreeMap::new();
-        let chosen = ranked.into_iter().flatten().take(most);
-        let tasks = chosen.map(|found| self.view(found, &mut seen)).collect();
-        (tasks, fitting.saturating_sub(most))
+        let matching = ranked.iter().map(Vec::len).sum::<usize>();
+        let mut down = BTreeMap::new();
+        let chosen = ranked.into_iter().flatten().take(limit);
+        let tasks = chosen.map(|found| self.task_view(found, &mut down)).collect();
+        (tasks, matching.saturating_sub(limit))
     }
 
     /// Copies a task. `down` caches for each node if it has failed.
-    fn view(&self, (service, slot, task): FoundTask<'_>, down: &mut BTreeMap<NodeId, bool>) -> TaskView {
+    fn task_view(&self, (service, slot, task): TaskRef<'_>, down: &mut BTreeMap<NodeId, bool>) -> TaskView {
         TaskView {
             is_job: self.store.service_spec(service).is_some_and(|spec| spec.mode.is_job()),
             service,
@@ -136,40 +136,40 @@ impl Source<'_> {
 
     fn networks_of(&self, task: &SlotTask) -> Vec<(ObjectView, Ipv4Addr)> {
         let report = task.node.and_then(|node| self.store.report(node, task.id));
-        let places = report.into_iter().flat_map(|report| &report.networks);
+        let attachments = report.into_iter().flat_map(|report| &report.networks);
         let network = |id| {
             let object = self.store.object_with_data(Kind::Network, id)?;
             Some(ObjectView { id, head: object.head, data: object.data })
         };
-        places.filter_map(|(id, address)| Some((network(*id)?, *address))).collect()
+        attachments.filter_map(|(id, address)| Some((network(*id)?, *address))).collect()
     }
 
     fn virtual_addresses(&self, service: ServiceId) -> Vec<VirtualIp> {
-        let mut shown = Vec::new();
+        let mut virtual_ips = Vec::new();
         for (id, address) in virtual_addresses(self.store, service) {
             let blocks = self.store.network(id).map_or_else(Vec::new, |state| state.blocks);
             let Some(block) = blocks.iter().find(|block| block.subnet.holds(address)) else { continue };
             let ipv6 = self.store.ipv6(id).map(|ipv6| format!("{}/{}", ipv6.ipv6_of(address), ipv6.prefix()));
             let addresses = [format!("{address}/{}", block.subnet.prefix())].into_iter().chain(ipv6);
-            shown.extend(addresses.map(|addr| VirtualIp { network_id: id.to_string(), addr }));
+            virtual_ips.extend(addresses.map(|addr| VirtualIp { network_id: id.to_string(), addr }));
         }
-        shown
+        virtual_ips
     }
 
-    fn picked_nodes(&self, pick: &Pick) -> BTreeSet<NodeId> {
+    fn select_nodes(&self, selector: &Selector) -> BTreeSet<NodeId> {
         let ids = || self.store.listed();
-        match pick {
-            Pick::None => BTreeSet::new(),
-            Pick::All => ids().collect(),
-            Pick::Named(names) => find_all(names, &ids().map(|id| (id, self.hostname(id))).collect::<Vec<_>>()),
+        match selector {
+            Selector::None => BTreeSet::new(),
+            Selector::All => ids().collect(),
+            Selector::Named(names) => find_all(names, &ids().map(|id| (id, self.hostname(id))).collect::<Vec<_>>()),
         }
     }
 
-    fn picked_services(&self, pick: &Pick) -> BTreeSet<ServiceId> {
-        match pick {
-            Pick::None => BTreeSet::new(),
-            Pick::All => self.store.services().map(|(id, ..)| id).chain(self.store.unreadable_services()).collect(),
-            Pick::Named(names) => {
+    fn select_services(&self, selector: &Selector) -> BTreeSet<ServiceId> {
+        match selector {
+            Selector::None => BTreeSet::new(),
+            Selector::All => self.store.services().map(|(id, ..)| id).chain(self.store.unreadable_services()).collect(),
+            Selector::Named(names) => {
                 let named = self.store.services().map(|(id, _, spec)| (id, spec.name.as_str()));
                 let unreadable = self.store.unreadable_services().map(|id| (id, ""));
                 find_all(names, &named.chain(unreadable).collect::<Vec<_>>())
@@ -177,7 +177,7 @@ impl Source<'_> {
         }
     }
 
-    fn objects(&self, kind: Kind, pick: &Pick) -> Vec<ObjectView> {
+    fn objects(&self, kind: Kind, selector: &Selector) -> Vec<ObjectView> {
         let ingress = self.ingress().filter(|_| kind == Kind::Network);
         let unreadable = self.store.quarantined().filter_map(|(key, _)| match key {
             Key::Object(of, id) if of == kind => Some((id, "")),
@@ -185,10 +185,10 @@ impl Source<'_> {
         });
         let all = self.store.objects(kind).map(|(id, head, _)| (id, head.name.as_str())).chain(unreadable);
         let all: Vec<(ObjectId, &str)> = all.chain(ingress.as_ref().map(|view| (view.id, network::INGRESS))).collect();
-        let picked: BTreeSet<ObjectId> = match pick {
-            Pick::None => BTreeSet::new(),
-            Pick::All => all.into_iter().map(|(id, _)| id).collect(),
-            Pick::Named(names) => find_all(names, &all),
+        let picked: BTreeSet<ObjectId> = match selector {
+            Selector::None => BTreeSet::new(),
+            Selector::All => all.into_iter().map(|(id, _)| id).collect(),
+            Selector::Named(names) => find_all(names, &all),
         };
         let view = |id| match kind {
             _ if self.store.unreadable(&Key::Object(kind, id)).is_some() => {
@@ -240,7 +240,7 @@ impl Source<'_> {
     }
 
     /// Returns the members that have not failed.
-    fn up(&self) -> BTreeSet<NodeId> {
+    fn live_nodes(&self) -> BTreeSet<NodeId> {
         self.store.listed().filter(|id| (self.state)(*id) != NodeState::Down).collect()
     }
 
@@ -249,8 +249,8 @@ impl Source<'_> {
         !self.store.is_listed(node) || (self.state)(node) == NodeState::Down
     }
 
-    fn counts(&self, service: ServiceId, object: &ServiceObject, mode: &Mode, up: &BTreeSet<NodeId>) -> Counts {
-        let mut counts = Counts::default();
+    fn counts(&self, service: ServiceId, object: &ServiceObject, mode: &Mode, up: &BTreeSet<NodeId>) -> TaskCounts {
+        let mut counts = TaskCounts::default();
         for (_, slot) in self.store.slots(service) {
             let mut is_done = false;
             for task in &slot.tasks {
@@ -277,33 +277,33 @@ impl Source<'_> {
         counts
     }
 
-    fn tasks(&self, pick: &PickTasks) -> Vec<TaskView> {
+    fn tasks(&self, selector: &TaskSelector) -> Vec<TaskView> {
         let mut down: BTreeMap<NodeId, bool> = BTreeMap::new();
-        match pick {
-            PickTasks::None => Vec::new(),
-            PickTasks::Foremost(most) => self.foremost(*most).0,
-            PickTasks::Named(wanted) => self.named_tasks(wanted),
-            PickTasks::Of { services, nodes } => {
-                let nodes = (!nodes.is_empty()).then(|| self.picked_nodes(&Pick::Named(nodes.clone())));
-                let fits = |task: &SlotTask| {
+        match selector {
+            TaskSelector::None => Vec::new(),
+            TaskSelector::Top(limit) => self.top_tasks(*limit).0,
+            TaskSelector::Named(wanted) => self.named_tasks(wanted),
+            TaskSelector::Filtered { services, nodes } => {
+                let nodes = (!nodes.is_empty()).then(|| self.select_nodes(&Selector::Named(nodes.clone())));
+                let is_selected = |task: &SlotTask| {
                     nodes.as_ref().is_none_or(|nodes| task.node.is_some_and(|node| nodes.contains(&node)))
                 };
                 let chosen: Vec<_> = if services.is_empty() {
-                    self.all_tasks().filter(|(_, _, task)| fits(task)).collect()
+                    self.all_tasks().filter(|(_, _, task)| is_selected(task)).collect()
                 } else {
-                    self.picked_services(&Pick::Named(services.clone()))
+                    self.select_services(&Selector::Named(services.clone()))
                         .into_iter()
                         .flat_map(|service| self.store.slots(service).flat_map(move |slot| tasks_of(service, slot)))
-                        .filter(|(_, _, task)| fits(task))
+                        .filter(|(_, _, task)| is_selected(task))
                         .collect()
                 };
-                chosen.into_iter().map(|found| self.view(found, &mut down)).collect()
+                chosen.into_iter().map(|found| self.task_view(found, &mut down)).collect()
             }
         }
     }
 
     /// Returns all tasks, except those of services that are being removed.
-    fn all_tasks(&self) -> impl Iterator<Item = FoundTask<'_>> {
+    fn all_tasks(&self) -> impl Iterator<Item = TaskRef<'_>> {
         let is_there =
             |service| self.store.service(service).is_some() || self.store.unreadable(&Key::Service(service)).is_some();
         self.store
@@ -313,7 +313,7 @@ impl Source<'_> {
     }
 }
 
-fn tasks_of(service: ServiceId, (name, slot): (SlotName, &Slot)) -> impl Iterator<Item = FoundTask<'_>> {
+fn tasks_of(service: ServiceId, (name, slot): (SlotName, &Slot)) -> impl Iterator<Item = TaskRef<'_>> {
     slot.tasks.iter().map(move |task| (service, name, task))
 }
 

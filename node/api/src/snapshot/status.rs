@@ -1,4 +1,4 @@
-//! `GET /shoal/status`: the health of the cluster and its problems.
+//! Derives the health report of the cluster, with its warnings, for `shoal status`. Pure.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -31,18 +31,18 @@ pub struct StatusFacts {
     /// Number of records that this node cannot read.
     pub quarantined: usize,
     /// Present failures of this node, as texts for users.
-    pub troubles: Vec<String>,
+    pub failures: Vec<String>,
     /// Features that this node's setup lacks, as texts for users.
     pub notes: Vec<String>,
-    /// The end of this node's certificate, and how long new ones last.
+    /// The expiry of this node's certificate, and the lifetime of new ones.
     pub certificate: Validity,
-    /// The current time, to compare with the certificate's end.
+    /// The current time, to compare with the certificate's expiry.
     pub now: WallTime,
 }
 
 /// Upper bound on the remaining time at which there is a warning about the certificate. For short-lived ones it is a
 /// twelfth of their life. By then a certificate should have been renewed long ago.
-const CREDENTIAL_WARNING: Duration = Duration::from_secs(7 * 86_400);
+const CERTIFICATE_WARNING: Duration = Duration::from_secs(7 * 86_400);
 
 /// The state of a lease, as far as this node knows it.
 #[derive(Debug, Clone, Copy)]
@@ -139,7 +139,7 @@ fn name(facts: &NodeFacts) -> String {
 }
 
 /// Returns the names of the voters that do not answer.
-fn silent_voters(facts: &StatusFacts) -> Vec<String> {
+fn unreachable_voters(facts: &StatusFacts) -> Vec<String> {
     let silent = |voter: &&NodeId| !facts.nodes.iter().any(|node| node.id == **voter && node.state == NodeState::Ready);
     let name = |voter: &NodeId| {
         let node = facts.nodes.iter().find(|node| node.id == *voter);
@@ -148,13 +148,13 @@ fn silent_voters(facts: &StatusFacts) -> Vec<String> {
     facts.voters.members.iter().filter(silent).map(name).collect()
 }
 
-/// Returns how many of the answering voters may fail before writes are refused.
+/// Returns how many of the responseing voters may fail before writes are refused.
 fn losses_tolerated(facts: &StatusFacts) -> u64 {
-    let answering = facts.voters.members.len() - silent_voters(facts).len();
+    let answering = facts.voters.members.len() - unreachable_voters(facts).len();
     answering.saturating_sub(facts.voters.majority()) as u64
 }
 
-/// Returns the names of the answering voters that have not caught up with the previous voters yet.
+/// Returns the names of the responseing voters that have not caught up with the previous voters yet.
 fn new_voters(facts: &StatusFacts) -> Vec<String> {
     let is_new = |node: &&NodeFacts| {
         let votes = node.status.as_ref().is_some_and(|status| status.votes >= facts.voters.version);
@@ -176,15 +176,15 @@ fn unfinished_upgrade(facts: &StatusFacts) -> Option<String> {
 }
 
 fn certificate_warning(facts: &StatusFacts) -> Option<String> {
-    let Validity { expires: ends, lifetime } = facts.certificate;
+    let Validity { expires, lifetime } = facts.certificate;
     let now = facts.now;
-    let soon = CREDENTIAL_WARNING.min(lifetime / 12);
-    if ends <= now {
+    let soon = CERTIFICATE_WARNING.min(lifetime / 12);
+    if expires <= now {
         Some(format!(
-            "this node's certificate expired at {ends} and no manager has renewed it: compare the clocks; if none of the managers that this node knew is left, start it with shoald --join ADDRESS --token TOKEN"
+            "this node's certificate expired at {expires} and no manager has renewed it: compare the clocks; if none of the managers that this node knew is left, start it with shoald --join ADDRESS --token TOKEN"
         ))
-    } else if Duration::from_nanos(ends.0 - now.0) < soon {
-        Some(format!("this node's certificate expires at {ends} and no manager has renewed it"))
+    } else if Duration::from_nanos(expires.0 - now.0) < soon {
+        Some(format!("this node's certificate expires at {expires} and no manager has renewed it"))
     } else {
         None
     }
@@ -193,14 +193,14 @@ fn certificate_warning(facts: &StatusFacts) -> Option<String> {
 fn warnings(facts: &StatusFacts) -> Vec<String> {
     let mut warnings = Vec::new();
     if !facts.quorum {
-        let silent = silent_voters(facts);
-        let who = if silent.is_empty() { String::new() } else { format!(" ({})", silent.join(", ")) };
+        let silent = unreachable_voters(facts);
+        let names = if silent.is_empty() { String::new() } else { format!(" ({})", silent.join(", ")) };
         // Voters of another version are not lost: they have writes that this node lacks.
         let is_lost =
             !facts.nodes.iter().any(|node| node.state == NodeState::Incompatible && facts.voters.contains(node.id));
         let remedy = "; if they are lost for good, run 'shoal recover' on a remaining manager";
         warnings.push(format!(
-            "no quorum: a majority of the {} voters does not answer{who}; reads work and tasks go on, writes are refused{}",
+            "no quorum: a majority of the {} voters does not answer{names}; reads work and tasks go on, writes are refused{}",
             facts.voters.members.len(),
             if is_lost { remedy } else { "" }
         ));
@@ -229,7 +229,7 @@ fn warnings(facts: &StatusFacts) -> Vec<String> {
     if facts.quarantined > 0 {
         warnings.push(format!("{} records cannot be read by this version", facts.quarantined));
     }
-    warnings.extend(facts.troubles.iter().cloned());
+    warnings.extend(facts.failures.iter().cloned());
     warnings.extend(certificate_warning(facts));
     warnings
 }
@@ -266,7 +266,7 @@ mod tests {
             nodes: vec![node(1, NodeState::Ready, Some(5)), node(2, NodeState::Ready, Some(5))],
             level: Level::OWN,
             quarantined: 0,
-            troubles: Vec::new(),
+            failures: Vec::new(),
             notes: Vec::new(),
             certificate: Validity { expires: WallTime(90 * DAY), lifetime: Duration::from_nanos(90 * DAY) },
             now: WallTime(0),
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_is_well_has_no_warnings() {
+    fn a_healthy_cluster_has_no_warnings() {
         let mut facts = facts();
         let link =
             LinkFacts { address: "192.0.2.2:2377".parse().unwrap(), round_trip: Some(Duration::from_micros(432)) };
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn voters_that_are_not_in_place_are_named() {
+    fn voters_that_have_not_caught_up_are_named() {
         let mut facts = facts();
         facts.voters = facts.voters.successor([NodeId(1), NodeId(2), NodeId(3)]);
         facts.nodes[0].status.as_mut().unwrap().votes = 2;
@@ -348,18 +348,18 @@ mod tests {
     #[test]
     fn faults_of_this_node_become_warnings() {
         let mut facts = facts();
-        facts.troubles = vec!["this node's disk refuses writes: full".to_owned()];
+        facts.failures = vec!["this node's disk refuses writes: full".to_owned()];
         facts.nodes[1].status.as_mut().unwrap().port_errors.insert(80, "address in use".to_owned());
         facts.nodes[1].state = NodeState::Suspect;
-        let want = ["node n2 is suspect", "node n2 cannot publish port 80: address in use", &facts.troubles[0]];
+        let want = ["node n2 is suspect", "node n2 cannot publish port 80: address in use", &facts.failures[0]];
         assert_eq!(StatusReport::new(&facts).warnings, want);
         for (days, want) in [(82, None), (84, Some("no manager has renewed it")), (90, Some("--join ADDRESS --token"))]
         {
             facts.now = WallTime(days * DAY);
             let warnings = StatusReport::new(&facts).warnings;
-            let said = warnings.iter().find(|warning| warning.contains("certificate"));
-            assert_eq!(said.is_some(), want.is_some(), "{days}: {warnings:?}");
-            assert!(said.is_none_or(|said| said.contains(want.unwrap())), "{days}: {said:?}");
+            let found = warnings.iter().find(|warning| warning.contains("certificate"));
+            assert_eq!(found.is_some(), want.is_some(), "{days}: {warnings:?}");
+            assert!(found.is_none_or(|found| found.contains(want.unwrap())), "{days}: {found:?}");
         }
         // Certificates with a life of one hour are renewed in its last third.
         facts.certificate.lifetime = Duration::from_secs(3600);

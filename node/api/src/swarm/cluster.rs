@@ -1,4 +1,4 @@
-//! The calls that create, join, unlock and leave the cluster, and those that change its tokens and settings.
+//! `/swarm`: creates, joins, unlocks and leaves the cluster, and updates its tokens and settings.
 
 use axum::Json;
 use axum::extract::{Query, State};
@@ -15,13 +15,13 @@ use shoal_protocol::value::ClusterObject;
 use shoal_protocol::{ClusterId, Level, NodeId, WallTime};
 use zeroize::Zeroizing;
 
-use self::settings::Wanted;
+use self::settings::SettingsUpdate;
 use super::require_level;
 use crate::backend::{Founding, GivenAddresses, Joining, Rotation};
 use crate::error::ALREADY_IN_CLUSTER;
 use crate::server::caller::Caller;
 use crate::server::query;
-use crate::snapshot::Want;
+use crate::snapshot::SnapshotQuery;
 use crate::{Api, ApiError, render};
 
 mod settings;
@@ -36,9 +36,9 @@ const SEEDS_MAX: usize = 64;
 const DATA_PATH_PORTS: std::ops::RangeInclusive<u32> = 1024..=49_151;
 
 /// Parses and checks the parameters of a new cluster.
-fn founding(request: InitRequest) -> Result<Founding, ApiError> {
-    let nobody = ClusterObject::first(ClusterId(0), NodeId(0), String::new(), Vec::new(), WallTime(0));
-    let Wanted { mut settings, mut shown, .. } = settings::read(&request.spec, &nobody)?;
+fn init_options(request: InitRequest) -> Result<Founding, ApiError> {
+    let defaults = ClusterObject::first(ClusterId(0), NodeId(0), String::new(), Vec::new(), WallTime(0));
+    let SettingsUpdate { mut settings, mut shown, .. } = settings::apply(&request.spec, &defaults)?;
     // Docker's client sends this setting in two places.
     settings.auto_lock |= request.auto_lock_managers;
     for pool in &request.default_addr_pool {
@@ -60,7 +60,7 @@ fn founding(request: InitRequest) -> Result<Founding, ApiError> {
         }
     }
     let addresses = GivenAddresses { listen: request.listen_addr, advertise: request.advertise_addr };
-    let cluster = ClusterObject { settings, shown: settings::to_json(&shown), ..nobody };
+    let cluster = ClusterObject { settings, shown: settings::to_json(&shown), ..defaults };
     cluster.check().map_err(settings::invalid)?;
     Ok(Founding {
         settings: cluster.settings,
@@ -70,7 +70,7 @@ fn founding(request: InitRequest) -> Result<Founding, ApiError> {
     })
 }
 
-/// Parses the availability of a new member; an empty text means active.
+/// Parses the availability of a new member; an empty string means active.
 pub(crate) fn availability(text: &str) -> Result<Availability, ApiError> {
     match text {
         "" | "active" => Ok(Availability::Active),
@@ -82,14 +82,14 @@ pub(crate) fn availability(text: &str) -> Result<Availability, ApiError> {
     }
 }
 
-/// `GET /swarm`. A socket that only reads gives out no tokens.
+/// `GET /swarm`. A read-only socket gets no join tokens.
 pub(crate) async fn inspect(State(api): State<Api>, extensions: Extensions) -> Result<Json<Swarm>, ApiError> {
-    let snapshot = api.backend.snapshot(Want::default()).await?;
+    let snapshot = api.backend.snapshot(SnapshotQuery::default()).await?;
     if snapshot.role != Role::Manager {
-        return Err(ApiError::only_managers());
+        return Err(ApiError::not_manager());
     }
     let tokens =
-        if Caller::from_extensions(&extensions).reads_only { None } else { Some(api.backend.join_tokens().await?) };
+        if Caller::from_extensions(&extensions).read_only { None } else { Some(api.backend.join_tokens().await?) };
     let cluster = snapshot.cluster.ok_or_else(settings_missing)?;
     Ok(Json(render::swarm(&cluster, snapshot.rotating, tokens)))
 }
@@ -100,22 +100,22 @@ fn settings_missing() -> ApiError {
 
 /// `POST /swarm/init`.
 pub(crate) async fn init(State(api): State<Api>, body: String) -> Result<Json<NodeId>, ApiError> {
-    let request: InitRequest = query::body(&body)?;
+    let request: InitRequest = query::json_body(&body)?;
     // On a node outside any cluster `force_new_cluster` has no effect, as with Docker.
-    if request.force_new_cluster && api.backend.snapshot(Want::default()).await.is_ok() {
+    if request.force_new_cluster && api.backend.snapshot(SnapshotQuery::default()).await.is_ok() {
         api.backend.recover().await?;
     } else {
-        api.refuse_member().await?;
-        api.backend.init(founding(request)?).await?;
+        api.require_no_cluster().await?;
+        api.backend.init(init_options(request)?).await?;
     }
-    let snapshot = api.backend.snapshot(Want::default()).await?;
+    let snapshot = api.backend.snapshot(SnapshotQuery::default()).await?;
     Ok(Json(snapshot.me))
 }
 
 /// `POST /swarm/join`.
 pub(crate) async fn join(State(api): State<Api>, body: String) -> Result<StatusCode, ApiError> {
-    let request: JoinRequest = query::body(&body)?;
-    api.refuse_member().await?;
+    let request: JoinRequest = query::json_body(&body)?;
+    api.require_no_cluster().await?;
     let availability = availability(&request.availability)?;
     let seeds = request.remote_addrs;
     if seeds.is_empty() || seeds.len() > SEEDS_MAX {
@@ -134,8 +134,8 @@ pub(crate) async fn join(State(api): State<Api>, body: String) -> Result<StatusC
 
 impl Api {
     /// Fails if this node is in a cluster. Docker checks that before it looks at the rest of the request.
-    async fn refuse_member(&self) -> Result<(), ApiError> {
-        let is_member = self.backend.is_locked() || self.backend.snapshot(Want::default()).await.is_ok();
+    async fn require_no_cluster(&self) -> Result<(), ApiError> {
+        let is_member = self.backend.is_locked() || self.backend.snapshot(SnapshotQuery::default()).await.is_ok();
         if is_member { Err(ApiError::unavailable(ALREADY_IN_CLUSTER)) } else { Ok(()) }
     }
 }
@@ -147,7 +147,7 @@ pub(crate) struct LeaveQuery {
 
 /// `POST /swarm/leave`.
 pub(crate) async fn leave(State(api): State<Api>, Query(query): Query<LeaveQuery>) -> Result<StatusCode, ApiError> {
-    api.backend.leave(query::is_on(query.force.as_deref())).await?;
+    api.backend.leave(query::is_true(query.force.as_deref())).await?;
     Ok(StatusCode::OK)
 }
 
@@ -167,32 +167,32 @@ pub(crate) async fn update(
     body: String,
 ) -> Result<StatusCode, ApiError> {
     let version = query::version("swarm", query.version.as_deref())?;
-    let spec: ClusterSpec = query::body(&body)?;
-    let snapshot = api.backend.snapshot(Want::default()).await?;
+    let spec: ClusterSpec = query::json_body(&body)?;
+    let snapshot = api.backend.snapshot(SnapshotQuery::default()).await?;
     if snapshot.role != Role::Manager {
-        return Err(ApiError::only_managers());
+        return Err(ApiError::not_manager());
     }
     if !spec.on_node_loss.is_empty() {
         require_level(snapshot.level, Level::DATA_RULES, "the cluster's rule for lost nodes")?;
     }
     let cluster = snapshot.cluster.ok_or_else(settings_missing)?;
-    let wanted = settings::read(&spec, &cluster)?;
+    let requested = settings::apply(&spec, &cluster)?;
     let tokens = [(Role::Worker, query.rotate_worker_token), (Role::Manager, query.rotate_manager_token)];
-    let what = Rotation {
-        tokens: tokens.into_iter().filter(|(_, on)| query::is_on(on.as_deref())).map(|(role, _)| role).collect(),
-        keys: wanted.rotates_root,
-        unlock_key: query::is_on(query.rotate_manager_unlock_key.as_deref()),
-        settings: (wanted.settings != cluster.settings).then_some(wanted.settings),
-        shown: (wanted.shown != cluster.shown()).then(|| settings::to_json(&wanted.shown)),
+    let change = Rotation {
+        tokens: tokens.into_iter().filter(|(_, on)| query::is_true(on.as_deref())).map(|(role, _)| role).collect(),
+        keys: requested.rotates_root,
+        unlock_key: query::is_true(query.rotate_manager_unlock_key.as_deref()),
+        settings: (requested.settings != cluster.settings).then_some(requested.settings),
+        shown: (requested.shown != cluster.shown()).then(|| settings::to_json(&requested.shown)),
     };
     // The write is made even if it changes nothing, because clients wait for the next index.
-    api.backend.rotate(what, version).await?;
+    api.backend.rotate(change, version).await?;
     Ok(StatusCode::OK)
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Unlock {
+struct UnlockRequest {
     unlock_key: Option<String>,
 }
 
@@ -200,14 +200,14 @@ struct Unlock {
 pub(crate) async fn unlock(State(api): State<Api>, body: String) -> Result<StatusCode, ApiError> {
     let body = Zeroizing::new(body);
     // The parser's message could quote the key, so it is left out.
-    let mut request: Unlock = serde_json::from_str(&body).map_err(|_| ApiError::invalid("invalid JSON"))?;
+    let mut request: UnlockRequest = serde_json::from_str(&body).map_err(|_| ApiError::invalid("invalid JSON"))?;
     let text = Zeroizing::new(request.unlock_key.take().unwrap_or_default());
     // As with Docker, a node that is not locked reports that before it looks at the key.
     if !api.backend.is_locked() {
-        let snapshot = api.backend.snapshot(Want::default()).await?;
+        let snapshot = api.backend.snapshot(SnapshotQuery::default()).await?;
         return Err(match snapshot.role {
             Role::Manager => ApiError::new(StatusCode::CONFLICT, "swarm is not locked"),
-            Role::Worker => ApiError::only_managers(),
+            Role::Worker => ApiError::not_manager(),
         });
     }
     let key = UnlockKey::from_text(&text).map_err(|error| ApiError::invalid(error.to_string()))?;
@@ -217,9 +217,9 @@ pub(crate) async fn unlock(State(api): State<Api>, body: String) -> Result<Statu
 
 /// `GET /swarm/unlockkey`.
 pub(crate) async fn unlock_key(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
-    let snapshot = api.backend.snapshot(Want::default()).await?;
+    let snapshot = api.backend.snapshot(SnapshotQuery::default()).await?;
     if snapshot.role != Role::Manager {
-        return Err(ApiError::only_managers());
+        return Err(ApiError::not_manager());
     }
     let key = api.backend.unlock_key().await?;
     Ok(Json(json!({"UnlockKey": key.as_ref().map_or("", |key| key.as_str())})))

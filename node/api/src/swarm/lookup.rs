@@ -1,54 +1,56 @@
-//! Finds the one object that a user's name for it means, or returns the error that Docker's clients expect.
+//! Looks up a service, node, task, secret, config or network by name or ID, with Docker's errors.
 
 use shoal_protocol::Kind;
 use shoal_protocol::record::SlotName;
 
-use crate::snapshot::{NodeView, ObjectView, Pick, PickTasks, ServiceView, TaskView, Want};
+use crate::snapshot::{NodeView, ObjectView, Selector, ServiceView, SnapshotQuery, TaskSelector, TaskView};
 use crate::{Api, ApiError, Snapshot};
 
 /// Upper bound on the tasks that the error for an ambiguous name lists.
-const TASKS_NAMED_MAX: usize = 20;
+const TASKS_LISTED_MAX: usize = 20;
 
 impl Api {
     /// Returns the one service that `name` means, and the snapshot that contained it. `counts` adds the numbers of its
     /// tasks.
     pub(crate) async fn service(&self, name: &str, counts: bool) -> Result<(Snapshot, ServiceView), ApiError> {
-        let want = Want { services: Pick::Named(vec![name.to_owned()]), counts, ..Want::default() };
-        let mut snapshot = self.backend.snapshot(want).await?;
+        let selection =
+            SnapshotQuery { services: Selector::Named(vec![name.to_owned()]), counts, ..SnapshotQuery::default() };
+        let mut snapshot = self.backend.snapshot(selection).await?;
         let found = std::mem::take(&mut snapshot.services);
-        one("service", name, found).map(|service| (snapshot, service))
+        exactly_one("service", name, found).map(|service| (snapshot, service))
     }
 
     /// Returns the one node that `name` means, and the snapshot that contained it.
     pub(crate) async fn node(&self, name: &str) -> Result<(Snapshot, NodeView), ApiError> {
-        let want = Want { nodes: Pick::Named(vec![name.to_owned()]), ..Want::default() };
-        let mut snapshot = self.backend.snapshot(want).await?;
+        let selection = SnapshotQuery { nodes: Selector::Named(vec![name.to_owned()]), ..SnapshotQuery::default() };
+        let mut snapshot = self.backend.snapshot(selection).await?;
         let found = std::mem::take(&mut snapshot.nodes);
-        one("node", name, found).map(|node| (snapshot, node))
+        exactly_one("node", name, found).map(|node| (snapshot, node))
     }
 
     /// Returns the one object of a kind that `name` means.
     pub(crate) async fn object(&self, kind: Kind, name: &str) -> Result<ObjectView, ApiError> {
-        let want = Want { objects: Some((kind, Pick::Named(vec![name.to_owned()]))), ..Want::default() };
-        one(kind.name(), name, self.backend.snapshot(want).await?.objects)
+        let selection =
+            SnapshotQuery { objects: Some((kind, Selector::Named(vec![name.to_owned()]))), ..SnapshotQuery::default() };
+        exactly_one(kind.name(), name, self.backend.snapshot(selection).await?.objects)
     }
 
     /// Returns the one task that `name` means, and the snapshot that contains its service.
     pub(crate) async fn task(&self, name: &str) -> Result<(Snapshot, TaskView), ApiError> {
-        let want = Want { tasks: PickTasks::Named(name.to_owned()), ..Want::default() };
-        let mut snapshot = self.backend.snapshot(want).await?;
+        let selection = SnapshotQuery { tasks: TaskSelector::Named(name.to_owned()), ..SnapshotQuery::default() };
+        let mut snapshot = self.backend.snapshot(selection).await?;
         let found = std::mem::take(&mut snapshot.tasks);
         if found.len() > 1 {
             return Err(ambiguous_task(name, &snapshot, &found));
         }
-        one("task", name, found).map(|task| (snapshot, task))
+        exactly_one("task", name, found).map(|task| (snapshot, task))
     }
 }
 
 impl Snapshot {
     /// Returns the short name of a task: `db.1`, or `agent.HOSTNAME` for a global service. Its service has to be in
     /// this snapshot.
-    pub(crate) fn name_of(&self, task: &TaskView) -> String {
+    pub(crate) fn task_name(&self, task: &TaskView) -> String {
         let service = self.services.iter().find(|service| service.id == task.service);
         let service = service.map_or_else(|| task.service.to_string(), |service| service.spec.name.clone());
         match task.slot {
@@ -58,9 +60,9 @@ impl Snapshot {
     }
 }
 
-/// Returns the error for a name that fits several tasks, which lists them.
+/// Returns the error for a name that matches several tasks, which lists them.
 fn ambiguous_task(name: &str, snapshot: &Snapshot, found: &[TaskView]) -> ApiError {
-    let mut names: Vec<String> = found.iter().take(TASKS_NAMED_MAX).map(|task| snapshot.name_of(task)).collect();
+    let mut names: Vec<String> = found.iter().take(TASKS_LISTED_MAX).map(|task| snapshot.task_name(task)).collect();
     if found.len() > names.len() {
         names.push("…".to_owned());
     }
@@ -68,7 +70,7 @@ fn ambiguous_task(name: &str, snapshot: &Snapshot, found: &[TaskView]) -> ApiErr
     ApiError::new(status, format!("{message}: {}", names.join(", ")))
 }
 
-fn one<T>(kind: &str, name: &str, mut found: Vec<T>) -> Result<T, ApiError> {
+fn exactly_one<T>(kind: &str, name: &str, mut found: Vec<T>) -> Result<T, ApiError> {
     match (found.len(), found.pop()) {
         (1, Some(object)) => Ok(object),
         (0, _) | (_, None) => Err(ApiError::not_found(kind, name)),

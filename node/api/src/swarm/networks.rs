@@ -1,4 +1,5 @@
-//! The networks of the cluster, together with those of this node or its Docker Engine. Source: Docker Engine API v1.50.
+//! `/networks`: the cluster's overlay networks, merged with the networks of this node or its Docker Engine. Source:
+//! Docker Engine API v1.50.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ use crate::local::prune;
 use crate::server::caller::FromPeer;
 use crate::server::filters::Filters;
 use crate::server::query;
-use crate::snapshot::{ObjectView, Pick, PickTasks, Want};
+use crate::snapshot::{ObjectView, Selector, SnapshotQuery, TaskSelector};
 use crate::{Api, ApiError, render};
 
 /// The supported filter keys of listings.
@@ -36,102 +37,103 @@ const PRUNE_FILTERS: [&str; 1] = ["label"];
 const LOCAL_PRUNE_FILTERS: [&str; 2] = ["label!", "until"];
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct ListQuery {
+pub(super) struct ListQuery {
     filters: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct InspectQuery {
+pub(super) struct InspectQuery {
     scope: Option<String>,
     verbose: Option<String>,
 }
 
 /// `GET /networks`.
-pub(crate) async fn list(
+pub(super) async fn list(
     State(api): State<Api>,
     Query(query): Query<ListQuery>,
     request: Request,
 ) -> Result<Json<Vec<Value>>, ApiError> {
-    let engine = api.engine_behind(&request);
-    let networks = api.chosen(query.filters.as_deref(), &FILTERS, &LOCAL_FILTERS).await?;
+    let engine = api.engine_for(&request);
+    let networks = api.matching_networks(query.filters.as_deref(), &FILTERS, &LOCAL_FILTERS).await?;
     let mut list: Vec<Value> = networks.iter().map(|network| json!(render::network(network))).collect();
     match engine {
         Some(engine) => {
             let path = request.uri().path_and_query().map_or("/networks", |path| path.as_str());
-            let theirs = engine.get_json(path).await?.as_array().cloned().unwrap_or_default();
-            // Each of the cluster's networks has a bridge in the engine, which is left out: the network itself is in
-            // the list. So are those of a swarm, which the engine keeps for some seconds after it has left that.
-            let is_own =
+            let engine_networks = engine.get_json(path).await?.as_array().cloned().unwrap_or_default();
+            // Omit the engine's bridges for overlay networks, which are listed already. Also omit swarm networks, which
+            // the engine keeps for some seconds after leaving a swarm.
+            let is_local =
                 |network: &Value| network["Labels"].get(LABEL_CLUSTER).is_none() && network["Scope"] != "swarm";
-            list.extend(theirs.into_iter().filter(is_own));
+            list.extend(engine_networks.into_iter().filter(is_local));
         }
         None => {
             let filters = Filters::parse(query.filters.as_deref(), &[&FILTERS[..], &LOCAL_FILTERS].concat())?;
             let unused =
                 if filters.values("dangling").is_empty() { Vec::new() } else { api.unused_local_networks().await? };
-            let fits = |network: &Network| {
+            let is_match = |network: &Network| {
                 let is_unused = unused.iter().any(|unused| unused.id.to_string() == network.id);
-                render::network_fits(network, &filters)
-                    && filters.any("dangling", |value| query::is_on(Some(value)) == is_unused)
+                render::network_matches(network, &filters)
+                    && filters.any("dangling", |value| query::is_true(Some(value)) == is_unused)
             };
             let local = api.local_networks().await;
-            let own =
+            let node_local =
                 NodeNetwork::ALL.map(render::node_network).into_iter().chain(local.iter().map(render::local_network));
-            list.extend(own.filter(fits).map(|network| json!(network)));
+            list.extend(node_local.filter(is_match).map(|network| json!(network)));
         }
     }
     Ok(Json(list))
 }
 
 /// `GET /networks/{id}`.
-pub(crate) async fn inspect(
+pub(super) async fn inspect(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<InspectQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
     if let Some(local) = api.local_network(&name).await.filter(|_| query.scope.as_deref() != Some("swarm")) {
-        let mut shown = render::local_network(&local);
-        api.add_standalone(&mut shown).await?;
-        return Ok(Json(shown).into_response());
+        let mut rendered = render::local_network(&local);
+        api.add_standalone_containers(&mut rendered).await?;
+        return Ok(Json(rendered).into_response());
     }
     let found = match query.scope.as_deref() {
         None | Some("" | "swarm") => api.object(Kind::Network, &name).await,
         Some(_) => Err(ApiError::not_found("network", &name)),
     };
     // Docker's client asks for a predefined network with `scope=swarm` before it attaches a service to it.
-    let own = NodeNetwork::named(&name).filter(|_| found.is_err());
-    if let Some(own) = own.filter(|_| query.scope.as_deref() == Some("swarm") || api.engine_behind(&request).is_none())
+    let node_local = NodeNetwork::named(&name).filter(|_| found.is_err());
+    if let Some(node_local) =
+        node_local.filter(|_| query.scope.as_deref() == Some("swarm") || api.engine_for(&request).is_none())
     {
-        let mut shown = render::node_network(own);
-        api.add_standalone(&mut shown).await?;
-        return Ok(Json(shown).into_response());
+        let mut rendered = render::node_network(node_local);
+        api.add_standalone_containers(&mut rendered).await?;
+        return Ok(Json(rendered).into_response());
     }
     match found {
         Ok(network) => {
-            let mut shown = api.network_with_users(&network, query::is_on(query.verbose.as_deref())).await?;
-            if let Some(engine) = api.engine_behind(&request) {
-                let standalone = api.containers_in(&engine, &network).await;
+            let mut rendered = api.network_with_endpoints(&network, query::is_true(query.verbose.as_deref())).await?;
+            if let Some(engine) = api.engine_for(&request) {
+                let standalone = api.engine_containers_in(&engine, &network).await;
                 if !standalone.is_empty() {
-                    shown.containers.get_or_insert_default().extend(standalone);
+                    rendered.containers.get_or_insert_default().extend(standalone);
                 }
             }
-            api.add_standalone(&mut shown).await?;
-            Ok(Json(shown).into_response())
+            api.add_standalone_containers(&mut rendered).await?;
+            Ok(Json(rendered).into_response())
         }
-        Err(error) => api.or_of_engine(error, request).await,
+        Err(error) => api.fall_back_to_engine(error, request).await,
     }
 }
 
 /// `POST /networks/create`.
-pub(crate) async fn create(State(api): State<Api>, request: Request) -> Result<Response, ApiError> {
-    let engine = api.engine_behind(&request);
+pub(super) async fn create(State(api): State<Api>, request: Request) -> Result<Response, ApiError> {
+    let engine = api.engine_for(&request);
     let (parts, body) = request.into_parts();
     let body = String::from_request(Request::from_parts(parts.clone(), body), &()).await;
     let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
-    let spec: NetworkRequest = query::body(&body)?;
+    let spec: NetworkRequest = query::json_body(&body)?;
     if let Some(engine) = engine.filter(|_| spec.is_local()) {
-        return engine.pass(Request::from_parts(parts, Body::from(body))).await;
+        return engine.forward(Request::from_parts(parts, Body::from(body))).await;
     }
     if spec.is_local() && api.backend.engine().is_none() {
         let id = api.create_local_network(spec).await?.to_string();
@@ -152,7 +154,7 @@ pub(crate) async fn create(State(api): State<Api>, request: Request) -> Result<R
 }
 
 /// `DELETE /networks/{id}`.
-pub(crate) async fn remove(
+pub(super) async fn remove(
     State(api): State<Api>,
     Path(name): Path<String>,
     request: Request,
@@ -162,7 +164,7 @@ pub(crate) async fn remove(
     }
     let network = match api.object(Kind::Network, &name).await {
         Ok(network) => network,
-        Err(error) => return api.or_of_engine(error, request).await,
+        Err(error) => return api.fall_back_to_engine(error, request).await,
     };
     if network.is_ingress() {
         return Err(ApiError::unsupported("removing the ingress network"));
@@ -173,46 +175,46 @@ pub(crate) async fn remove(
 }
 
 /// `POST /networks/{id}/connect`, for standalone containers.
-pub(crate) async fn connect(
+pub(super) async fn connect(
     State(api): State<Api>,
     Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    match api.containers_network(&name, request, true).await? {
-        Containers::Of(engine, network, body) => api.connect(&engine, &network, body).await,
-        Containers::Answered(response) => Ok(response),
+    match api.connect_target(&name, request, true).await? {
+        ConnectTarget::Overlay(engine, network, body) => api.connect_via_engine(&engine, &network, body).await,
+        ConnectTarget::Handled(response) => Ok(response),
     }
 }
 
 /// `POST /networks/{id}/disconnect`.
-pub(crate) async fn disconnect(
+pub(super) async fn disconnect(
     State(api): State<Api>,
     Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    match api.containers_network(&name, request, false).await? {
-        Containers::Of(engine, network, body) => api.disconnect(&engine, &network, body).await,
-        Containers::Answered(response) => Ok(response),
+    match api.connect_target(&name, request, false).await? {
+        ConnectTarget::Overlay(engine, network, body) => api.disconnect_via_engine(&engine, &network, body).await,
+        ConnectTarget::Handled(response) => Ok(response),
     }
 }
 
 /// The outcome of a request to connect a container to a network, or to disconnect it.
-enum Containers {
+enum ConnectTarget {
     /// The network belongs to the cluster. Holds the container's engine, the network and the request's body.
-    Of(Arc<Engine>, Box<ObjectView>, Bytes),
+    Overlay(Arc<Engine>, Box<ObjectView>, Bytes),
     /// The engine has answered for a network of its own, or there is no engine.
-    Answered(Response),
+    Handled(Response),
 }
 
 /// `POST /networks/prune`: removes the networks that no service and no container uses.
-pub(crate) async fn prune(
+pub(super) async fn prune(
     State(api): State<Api>,
     Query(query): Query<ListQuery>,
     mut request: Request,
 ) -> Result<Json<Value>, ApiError> {
-    let engine = api.engine_behind(&request);
+    let engine = api.engine_for(&request);
     let filters = query.filters.as_deref();
-    let networks = api.chosen(filters, &PRUNE_FILTERS, &LOCAL_PRUNE_FILTERS).await?;
+    let networks = api.matching_networks(filters, &PRUNE_FILTERS, &LOCAL_PRUNE_FILTERS).await?;
     let mut deleted = Vec::new();
     for network in networks.into_iter().filter(|network| !network.is_ingress()) {
         match api.backend.write(Write::RemoveObject { kind: Kind::Network, id: network.id }).await {
@@ -225,8 +227,8 @@ pub(crate) async fn prune(
             Err(error) => return Err(error.into()),
         }
     }
-    let choices = Filters::parse(filters, &prune::CHOICES)?;
-    let is_chosen = prune::chooser(&choices, api.backend.now())?;
+    let choices = Filters::parse(filters, &prune::FILTERS)?;
+    let is_chosen = prune::predicate(&choices, api.backend.now())?;
     for network in api.unused_local_networks().await? {
         if !is_chosen(network.created, &network.request.labels) {
             continue;
@@ -241,7 +243,7 @@ pub(crate) async fn prune(
     if let Some(engine) = engine {
         // The bridges of the cluster's networks are kept: stopped containers may be connected to them.
         *request.uri_mut() = with_filter(request.uri(), "label!", |labels| labels.extend([LABEL_CLUSTER.to_owned()]));
-        let pruned = engine.pass_for_value(request).await?;
+        let pruned = engine.forward_for_json(request).await?;
         let names = pruned["NetworksDeleted"].as_array().into_iter().flatten();
         deleted.extend(names.filter_map(|name| name.as_str().map(str::to_owned)));
     }
@@ -250,43 +252,45 @@ pub(crate) async fn prune(
 
 impl Api {
     /// Returns a network with this node's containers in it and, if `is_verbose`, with all its services and their tasks.
-    async fn network_with_users(&self, view: &ObjectView, is_verbose: bool) -> Result<Network, ApiError> {
-        let tasks = PickTasks::Of { services: Vec::new(), nodes: Vec::new() };
-        let seen = self.backend.snapshot(Want { nodes: Pick::All, tasks, ..Want::default() }).await?;
-        Ok(render::network_with_users(view, &seen, is_verbose))
+    async fn network_with_endpoints(&self, view: &ObjectView, is_verbose: bool) -> Result<Network, ApiError> {
+        let tasks = TaskSelector::Filtered { services: Vec::new(), nodes: Vec::new() };
+        let snapshot =
+            self.backend.snapshot(SnapshotQuery { nodes: Selector::All, tasks, ..SnapshotQuery::default() }).await?;
+        Ok(render::network_with_endpoints(view, &snapshot, is_verbose))
     }
 
-    /// Returns the engine with networks of its own; `None` if another node sent the request.
-    fn engine_behind(&self, request: &Request) -> Option<Arc<Engine>> {
+    /// Returns the Docker Engine, unless the request came from a peer.
+    fn engine_for(&self, request: &Request) -> Option<Arc<Engine>> {
         self.backend.engine().filter(|_| request.extensions().get::<FromPeer>().is_none())
     }
 
-    async fn containers_network(&self, name: &str, request: Request, joins: bool) -> Result<Containers, ApiError> {
-        let Some(engine) = self.engine_behind(&request) else {
+    async fn connect_target(&self, name: &str, request: Request, connect: bool) -> Result<ConnectTarget, ApiError> {
+        let Some(engine) = self.engine_for(&request) else {
             let body = String::from_request(request, &()).await;
-            self.rewire(name, &body.map_err(|error| ApiError::new(error.status(), error.body_text()))?, joins).await?;
-            return Ok(Containers::Answered(StatusCode::OK.into_response()));
+            self.set_connected(name, &body.map_err(|error| ApiError::new(error.status(), error.body_text()))?, connect)
+                .await?;
+            return Ok(ConnectTarget::Handled(StatusCode::OK.into_response()));
         };
-        let Some(network) = self.network_for_containers(&engine, name).await else {
-            return engine.pass(request).await.map(Containers::Answered);
+        let Some(network) = self.find_overlay_network(&engine, name).await else {
+            return engine.forward(request).await.map(ConnectTarget::Handled);
         };
         let body = Bytes::from_request(request, &()).await;
         let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
-        Ok(Containers::Of(engine, Box::new(network), body))
+        Ok(ConnectTarget::Overlay(engine, Box::new(network), body))
     }
 
     /// Passes a request to the engine if `error` says that the cluster does not have the network, else returns `error`.
-    async fn or_of_engine(&self, error: ApiError, request: Request) -> Result<Response, ApiError> {
+    async fn fall_back_to_engine(&self, error: ApiError, request: Request) -> Result<Response, ApiError> {
         let is_elsewhere = error.status == StatusCode::NOT_FOUND || error == ApiError::not_in_cluster();
-        match self.engine_behind(&request).filter(|_| is_elsewhere) {
-            Some(engine) => engine.pass(request).await,
+        match self.engine_for(&request).filter(|_| is_elsewhere) {
+            Some(engine) => engine.forward(request).await,
             None => Err(error),
         }
     }
 
     /// Returns the cluster's networks that match the filters. Returns none outside a cluster, or if a filter uses one
     /// of `local_keys`.
-    async fn chosen(
+    async fn matching_networks(
         &self,
         filters: Option<&str>,
         keys: &[&str],
@@ -296,12 +300,12 @@ impl Api {
         if local_keys.iter().any(|key| !filters.values(key).is_empty()) {
             return Ok(Vec::new());
         }
-        let want = Want { objects: Some((Kind::Network, Pick::All)), ..Want::default() };
-        let mut networks = match self.backend.snapshot(want).await {
+        let selection = SnapshotQuery { objects: Some((Kind::Network, Selector::All)), ..SnapshotQuery::default() };
+        let mut networks = match self.backend.snapshot(selection).await {
             Err(error) if error == ApiError::not_in_cluster() => Vec::new(),
-            seen => seen?.objects,
+            snapshot => snapshot?.objects,
         };
-        networks.retain(|network| render::network_fits(&render::network(network), &filters));
+        networks.retain(|network| render::network_matches(&render::network(network), &filters));
         Ok(networks)
     }
 
@@ -315,8 +319,8 @@ impl Api {
             if target.parse::<ObjectId>().is_ok() {
                 continue;
             }
-            if let Some(own) = NodeNetwork::named(target) {
-                own.name().clone_into(target);
+            if let Some(node_local) = NodeNetwork::named(target) {
+                node_local.name().clone_into(target);
                 continue;
             }
             *target = match self.object(Kind::Network, target).await {

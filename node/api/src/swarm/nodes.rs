@@ -1,4 +1,4 @@
-//! The calls about the nodes of the cluster.
+//! `/nodes`: lists, inspects, updates and removes the nodes of the cluster.
 
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
@@ -12,7 +12,7 @@ use shoal_protocol::write::Write;
 use crate::server::caller::FromPeer;
 use crate::server::filters::Filters;
 use crate::server::query;
-use crate::snapshot::{NodeView, Pick, Want};
+use crate::snapshot::{NodeView, Selector, SnapshotQuery};
 use crate::{Api, ApiError, Snapshot, render};
 
 /// The supported filter keys of listings.
@@ -36,9 +36,9 @@ pub(crate) struct UpdateQuery {
 /// `GET /nodes`.
 pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Response, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
-    let snapshot = api.backend.snapshot(Want { nodes: Pick::All, ..Want::default() }).await?;
-    let fitting = snapshot.nodes.iter().filter(|node| fits(node, &filters));
-    render::listing(&fitting.map(|node| render::node(node, &tls_info(&snapshot, node))).collect::<Vec<_>>())
+    let snapshot = api.backend.snapshot(SnapshotQuery { nodes: Selector::All, ..SnapshotQuery::default() }).await?;
+    let matching = snapshot.nodes.iter().filter(|node| matches_filters(node, &filters));
+    render::listing(&matching.map(|node| render::node(node, &tls_info(&snapshot, node))).collect::<Vec<_>>())
 }
 
 /// Returns the root certificate under which a node's certificate was issued, as far as the node's status tells.
@@ -50,7 +50,7 @@ fn tls_info(snapshot: &Snapshot, node: &NodeView) -> TlsInfo {
     render::tls_info(former.unwrap_or(&cluster.root_pem))
 }
 
-fn fits(node: &NodeView, filters: &Filters) -> bool {
+fn matches_filters(node: &NodeView, filters: &Filters) -> bool {
     let engine_labels = node.status.as_ref().map(|status| &status.engine_labels);
     filters.any("id", |id| node.id.to_string().starts_with(id))
         && filters.any("name", |name| node.hostname().starts_with(name))
@@ -86,9 +86,9 @@ pub(crate) async fn update(
     Ok(StatusCode::OK)
 }
 
-/// `POST /shoal/self/drain` and `POST /shoal/self/resume`: a node drains itself or ends that. It cannot do this for
+/// `POST /shoal/self/drain` and `POST /shoal/self/resume`: a peer drains or resumes itself. It cannot do this for
 /// another node.
-pub(crate) async fn change_self(
+pub(crate) async fn drain_or_resume_peer(
     State(api): State<Api>,
     Path(what): Path<String>,
     peer: Option<Extension<FromPeer>>,
@@ -110,7 +110,7 @@ pub(crate) async fn remove(
     Query(query): Query<ForceQuery>,
 ) -> Result<StatusCode, ApiError> {
     let (_, node) = api.node(&name).await?;
-    let force = query::is_on(query.force.as_deref());
+    let force = query::is_true(query.force.as_deref());
     api.backend.write(Write::RemoveNode { id: node.id, force }).await?;
     api.wait_for_node(node.id, 0).await;
     Ok(StatusCode::OK)

@@ -18,24 +18,24 @@ use zeroize::Zeroizing;
 
 use crate::server::filters::Filters;
 use crate::server::query;
-use crate::snapshot::{ObjectView, Pick, Want};
+use crate::snapshot::{ObjectView, Selector, SnapshotQuery};
 use crate::{Api, ApiError, render};
 
 /// The supported filter keys of listings.
 const FILTERS: [&str; 4] = ["id", "label", "name", "names"];
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct ListQuery {
+pub(super) struct ListQuery {
     filters: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct UpdateQuery {
+pub(super) struct UpdateQuery {
     version: Option<String>,
 }
 
 /// Returns the routes of secrets or configs.
-pub(crate) fn routes(kind: Kind) -> Router<Api> {
+pub(super) fn routes(kind: Kind) -> Router<Api> {
     let path = |rest: &str| format!("/{}s{rest}", kind.name());
     Router::new()
         .route(&path(""), get(move |api, query| list(kind, api, query)))
@@ -53,12 +53,15 @@ async fn list(
     Query(query): Query<ListQuery>,
 ) -> Result<Json<Vec<impl serde::Serialize>>, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
-    let snapshot = api.backend.snapshot(Want { objects: Some((kind, Pick::All)), ..Want::default() }).await?;
-    let files = snapshot.objects.iter().filter(|object| fits(object, &filters));
-    Ok(Json(files.map(|object| render::file(kind, object)).collect()))
+    let snapshot = api
+        .backend
+        .snapshot(SnapshotQuery { objects: Some((kind, Selector::All)), ..SnapshotQuery::default() })
+        .await?;
+    let files = snapshot.objects.iter().filter(|object| matches_filters(object, &filters));
+    Ok(Json(files.map(|object| render::secret_or_config(kind, object)).collect()))
 }
 
-fn fits(object: &ObjectView, filters: &Filters) -> bool {
+fn matches_filters(object: &ObjectView, filters: &Filters) -> bool {
     let labels = || FileSpec::read(&object.head.spec).unwrap_or_default().labels;
     filters.any("id", |id| object.id.to_string().starts_with(id))
         && filters.any("name", |name| object.head.name.starts_with(name))
@@ -71,11 +74,11 @@ async fn inspect(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<Json<impl serde::Serialize>, ApiError> {
-    Ok(Json(render::file(kind, &api.object(kind, &name).await?)))
+    Ok(Json(render::secret_or_config(kind, &api.object(kind, &name).await?)))
 }
 
 async fn create(kind: Kind, State(api): State<Api>, body: String) -> Result<(StatusCode, Json<Created>), ApiError> {
-    let (spec, data) = take_apart(&body)?;
+    let (spec, data) = split_data(&body)?;
     let id = ObjectId(rand::random());
     let data = data.unwrap_or_default();
     // The spec is checked before the data are encrypted, so that a request that fails anyway goes no further.
@@ -105,7 +108,7 @@ async fn update(
     body: String,
 ) -> Result<StatusCode, ApiError> {
     let version = query::version(kind.name(), query.version.as_deref())?;
-    let (spec, data) = take_apart(&body)?;
+    let (spec, data) = split_data(&body)?;
     let object = api.object(kind, &name).await?;
     let is_same = FileSpec::read(&spec)?.name == object.head.name
         && match (data, kind) {
@@ -133,14 +136,14 @@ async fn remove(kind: Kind, State(api): State<Api>, Path(name): Path<String>) ->
 type Data = Zeroizing<Vec<u8>>;
 
 /// Separates the data from a spec. Errors never contain any of the data, because errors are displayed and logged.
-fn take_apart(body: &str) -> Result<(String, Option<Data>), ApiError> {
+fn split_data(body: &str) -> Result<(String, Option<Data>), ApiError> {
     let malformed = |reason: &str| ApiError::invalid(format!("invalid JSON: {reason}"));
     let spec: Value = serde_json::from_str(body).map_err(|error| malformed(&error.to_string()))?;
     let Value::Object(mut members) = spec else { return Err(malformed("expected an object")) };
     let data = match json::take(&mut members, "Data") {
         None => None,
         Some(Value::String(text)) => Some(decode(&Zeroizing::new(text))?),
-        Some(_) => return Err(malformed("Data is not a text in base64")),
+        Some(_) => return Err(malformed("Data is not a base64 string")),
     };
     Ok((Value::Object(members).to_string(), data))
 }

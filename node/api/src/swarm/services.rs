@@ -1,4 +1,4 @@
-//! The calls about services.
+//! `/services`: lists, inspects, creates, updates and removes services.
 
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
@@ -17,7 +17,7 @@ use crate::local::registry;
 use crate::render::{self, Extras};
 use crate::server::filters::Filters;
 use crate::server::query;
-use crate::snapshot::{Pick, ServiceView, Want};
+use crate::snapshot::{Selector, ServiceView, SnapshotQuery};
 use crate::{Api, ApiError, logs, name_generator};
 
 pub(crate) mod resolve_image;
@@ -29,7 +29,7 @@ pub(super) fn routes() -> Router<Api> {
         .route("/services/create", post(create))
         .route("/services/{id}", get(inspect).delete(remove))
         .route("/services/{id}/update", post(update))
-        .route("/services/{id}/logs", get(logs::of_service))
+        .route("/services/{id}/logs", get(logs::service_logs))
 }
 
 /// The supported filter keys of listings.
@@ -61,15 +61,15 @@ pub(crate) struct UpdateQuery {
 /// `GET /services`.
 pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Response, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
-    let status = query::is_on(query.status.as_deref());
-    let want = Want { services: Pick::All, counts: status, ..Want::default() };
-    let snapshot = api.backend.snapshot(want).await?;
+    let status = query::is_true(query.status.as_deref());
+    let selection = SnapshotQuery { services: Selector::All, counts: status, ..SnapshotQuery::default() };
+    let snapshot = api.backend.snapshot(selection).await?;
     let extras = Extras { status, defaults: false };
-    let services = snapshot.services.iter().filter(|service| fits(service, &filters));
+    let services = snapshot.services.iter().filter(|service| matches_filters(service, &filters));
     render::listing(&services.map(|service| render::service(service, extras)).collect::<Vec<_>>())
 }
 
-fn fits(service: &ServiceView, filters: &Filters) -> bool {
+fn matches_filters(service: &ServiceView, filters: &Filters) -> bool {
     let mode = service.spec.mode.kind().name();
     filters.any("id", |id| service.id.to_string().starts_with(id))
         && filters.any("name", |name| service.spec.name.starts_with(name))
@@ -84,9 +84,9 @@ pub(crate) async fn inspect(
     Path(name): Path<String>,
     Query(query): Query<InspectQuery>,
 ) -> Result<Json<impl serde::Serialize>, ApiError> {
-    let status = query::is_on(query.status.as_deref());
+    let status = query::is_true(query.status.as_deref());
     let (_, service) = api.service(&name, status).await?;
-    let extras = Extras { status, defaults: query::is_on(query.insert_defaults.as_deref()) };
+    let extras = Extras { status, defaults: query::is_true(query.insert_defaults.as_deref()) };
     Ok(Json(render::service(&service, extras)))
 }
 
@@ -96,17 +96,17 @@ pub(crate) async fn create(
     headers: HeaderMap,
     body: String,
 ) -> Result<(StatusCode, Json<Created>), ApiError> {
-    let login = registry::login(&headers)?;
-    let mut spec: ServiceSpec = query::body(&body)?;
+    let login = registry::auth_header(&headers)?;
+    let mut spec: ServiceSpec = query::json_body(&body)?;
     let id = ServiceId(rand::random());
     if spec.name.is_empty() {
-        spec.name = name_generator::made_up(id.0);
+        spec.name = name_generator::generate(id.0);
     }
-    let mut spec = api.accepted(spec, None).await?;
+    let mut spec = api.validate_spec(spec, None).await?;
     let image_warning = api.resolve_image(id, &mut spec, None, None, login.auth.as_ref()).await?;
     let spec = spec.to_json();
     let credentials = match login.auth {
-        Some(auth) => api.seal(id, &auth).await?,
+        Some(auth) => api.seal_credentials(id, &auth).await?,
         None => None,
     };
     let written = api.backend.write(Write::CreateService { id, spec, credentials }).await?;
@@ -123,26 +123,26 @@ pub(crate) async fn update(
     headers: HeaderMap,
     body: String,
 ) -> Result<Json<Updated>, ApiError> {
-    let login = registry::login(&headers)?;
+    let login = registry::auth_header(&headers)?;
     let version = query::version("service", query.version.as_deref())?;
     let rollback = match query.rollback.as_deref().unwrap_or_default() {
         "" | "none" => false, // Docker's client sends "none" with each update since version 29
         "previous" => true,
         other => return Err(ApiError::invalid(format!("unrecognized rollback option {other}"))),
     };
-    let spec: ServiceSpec = query::body(&body)?;
+    let spec: ServiceSpec = query::json_body(&body)?;
     let (_, service) = api.service(&name, false).await?;
     let (spec, image_warning) = if rollback {
         Default::default() // the lease holder uses the previous spec
     } else {
-        let mut spec = api.accepted(spec, Some(&service.spec)).await?;
-        let requested = query.resolve_image.as_deref().map(|text| query::is_on(Some(text)));
+        let mut spec = api.validate_spec(spec, Some(&service.spec)).await?;
+        let requested = query.resolve_image.as_deref().map(|text| query::is_true(Some(text)));
         let image_warning =
             api.resolve_image(service.id, &mut spec, Some(&service.spec), requested, login.auth.as_ref()).await?;
         (spec.to_json(), image_warning)
     };
     let credentials = match (login.auth, query.registry_auth_from.as_deref().unwrap_or_default()) {
-        (Some(auth), _) => CredentialsChange::Set(api.seal(service.id, &auth).await?),
+        (Some(auth), _) => CredentialsChange::Set(api.seal_credentials(service.id, &auth).await?),
         (None, "" | "spec") => CredentialsChange::Keep,
         (None, "previous-spec") => CredentialsChange::Previous,
         (None, _) => return Err(ApiError::invalid("unsupported registryAuthFrom value")),
@@ -164,10 +164,10 @@ pub(crate) async fn remove(State(api): State<Api>, Path(name): Path<String>) -> 
 
 impl Api {
     /// Checks a client's spec, and returns it with the identifiers of its networks.
-    async fn accepted(&self, spec: ServiceSpec, before: Option<&ServiceSpec>) -> Result<ServiceSpec, ApiError> {
+    async fn validate_spec(&self, spec: ServiceSpec, before: Option<&ServiceSpec>) -> Result<ServiceSpec, ApiError> {
         let is_shared = |spec: &ServiceSpec| volume_sharing::chosen(&spec.labels) == Some(SHARED);
         if is_shared(&spec) && !before.is_some_and(is_shared) {
-            let level = self.backend.snapshot(Want::default()).await?.level;
+            let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
             require_level(level, Level::DATA_RULES, "a volume that replicas share")?;
         }
         self.with_network_ids(spec.checked()?).await

@@ -1,4 +1,4 @@
-//! The calls about tasks, except those for their output and programs.
+//! `/tasks`: lists and inspects tasks, and routes logs, exec, attach and copy requests for them.
 
 use std::collections::BTreeMap;
 
@@ -11,63 +11,64 @@ use shoal_control::orchestrator::Desired;
 use shoal_protocol::ServiceId;
 
 use crate::server::filters::Filters;
-use crate::snapshot::{PickTasks, ServiceView, TaskView, Want};
+use crate::server::query::is_true;
+use crate::snapshot::{ServiceView, SnapshotQuery, TaskSelector, TaskView};
 use crate::{Api, ApiError, local, logs, render};
 
-pub(crate) mod archive;
-pub(crate) mod attach;
-pub(crate) mod exec;
-pub(crate) mod proxy;
+mod archive;
+mod attach;
+mod exec;
+mod proxy;
 
 /// Returns the routes below `/tasks`.
 pub(super) fn routes() -> Router<Api> {
     Router::new()
         .route("/tasks", get(list))
         .route("/tasks/{id}", get(inspect))
-        .route("/tasks/{id}/logs", get(logs::of_task))
+        .route("/tasks/{id}/logs", get(logs::task_logs))
         .route("/tasks/{id}/exec", post(exec::create).layer(DefaultBodyLimit::max(local::exec::BODY_BYTES_MAX)))
         .route("/tasks/{id}/exec/{exec}/start", post(exec::start))
         .route("/tasks/{id}/exec/{exec}/resize", post(exec::resize))
         .route("/tasks/{id}/exec/{exec}/json", get(exec::inspect))
-        .route("/tasks/{id}/attach", post(attach::of_task))
-        .route("/tasks/{id}/resize", post(attach::of_task))
-        .route("/tasks/{id}/archive", get(archive::of_task).put(archive::of_task))
+        .route("/tasks/{id}/attach", post(attach::attach_or_resize))
+        .route("/tasks/{id}/resize", post(attach::attach_or_resize))
+        .route("/tasks/{id}/archive", get(archive::copy).put(archive::copy))
 }
 
 /// The supported filter keys of listings. Docker's clients use `_up-to-date` while they wait for an update.
 const FILTERS: [&str; 8] = ["_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service"];
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct ListQuery {
+pub(super) struct ListQuery {
     filters: Option<String>,
 }
 
 /// `GET /tasks`.
-pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Response, ApiError> {
+pub(super) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Response, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
     let states = filters.values("desired-state");
     if let Some(state) = states.iter().find(|state| !matches!(state.as_str(), "running" | "shutdown" | "accepted")) {
         return Err(ApiError::invalid(format!("invalid filter 'desired-state={state}'")));
     }
-    let tasks = PickTasks::Of { services: filters.values("service"), nodes: filters.values("node") };
-    let snapshot = api.backend.snapshot(Want { tasks, ..Want::default() }).await?;
+    let tasks = TaskSelector::Filtered { services: filters.values("service"), nodes: filters.values("node") };
+    let snapshot = api.backend.snapshot(SnapshotQuery { tasks, ..SnapshotQuery::default() }).await?;
     let services: BTreeMap<ServiceId, &ServiceView> =
         snapshot.services.iter().map(|service| (service.id, service)).collect();
-    let wants_current = filters.any("_up-to-date", |value| crate::server::query::is_on(Some(value)));
+    let wants_current = filters.any("_up-to-date", |value| is_true(Some(value)));
     let checks_current = !filters.values("_up-to-date").is_empty();
     // The planner replaces the tasks that do not match.
     let desired = services.values().filter(|_| checks_current);
     let desired: BTreeMap<ServiceId, Desired> =
         desired.filter_map(|service| Some((service.id, Desired::now(&service.object, None).ok()?))).collect();
     let is_current = |task: &TaskView| desired.get(&task.service).is_some_and(|desired| desired.matches(&task.task));
-    let fitting = snapshot.tasks.iter().filter(|task| {
+    let matching = snapshot.tasks.iter().filter(|task| {
         let Some(service) = services.get(&task.service) else { return false };
-        fits(task, service, &filters) && (!checks_current || is_current(task) == wants_current)
+        matches_filters(task, service, &filters) && (!checks_current || is_current(task) == wants_current)
     });
-    render::listing(&render::tasks(fitting))
+    render::listing(&render::tasks(matching))
 }
 
-fn fits(task: &TaskView, service: &ServiceView, filters: &Filters) -> bool {
+fn matches_filters(task: &TaskView, service: &ServiceView, filters: &Filters) -> bool {
     filters.any("id", |id| task.task.id.to_string().starts_with(id))
         && filters.any("name", |name| {
             let full = format!("{}.{}.{}", service.spec.name, task.slot, task.task.id);
@@ -79,7 +80,7 @@ fn fits(task: &TaskView, service: &ServiceView, filters: &Filters) -> bool {
 }
 
 /// `GET /tasks/{id}`.
-pub(crate) async fn inspect(
+pub(super) async fn inspect(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<Json<impl serde::Serialize>, ApiError> {

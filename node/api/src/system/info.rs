@@ -9,13 +9,13 @@ use shoal_protocol::docker_api::LocalNodeState;
 use shoal_protocol::token::Role;
 
 use crate::error::LOCKED;
-use crate::server::api_version::announced;
-use crate::snapshot::{Pick, Want};
+use crate::server::api_version::max_version;
+use crate::snapshot::{Selector, SnapshotQuery};
 use crate::{Api, render};
 
 /// `GET` and `HEAD /_ping`, with Docker's headers.
 pub(super) async fn ping(State(api): State<Api>) -> (HeaderMap, &'static str) {
-    let swarm = match api.backend.snapshot(Want::default()).await {
+    let swarm = match api.backend.snapshot(SnapshotQuery::default()).await {
         Ok(snapshot) if snapshot.role == Role::Manager => "active/manager",
         Ok(_) => "active/worker",
         Err(_) if api.backend.is_locked() => "locked",
@@ -25,12 +25,14 @@ pub(super) async fn ping(State(api): State<Api>) -> (HeaderMap, &'static str) {
     let mut headers = HeaderMap::new();
     headers.insert("swarm", HeaderValue::from_static(swarm));
     headers.insert("cache-control", HeaderValue::from_static("no-cache, no-store, must-revalidate"));
-    // The engine is asked here, so that the gate can announce the right version from the client's first request on.
-    let spoken = match api.backend.engine() {
-        Some(engine) => engine.spoken().await,
+    // The engine is asked here, so that the middleware can announce the right version from the client's first request
+    // on.
+    let engine_version = match api.backend.engine() {
+        Some(engine) => engine.version().await,
         None => None,
     };
-    if let Some(builder) = spoken.and_then(|spoken| HeaderValue::from_str(&spoken.builder).ok()) {
+    if let Some(builder) = engine_version.and_then(|engine_version| HeaderValue::from_str(&engine_version.builder).ok())
+    {
         headers.insert("builder-version", builder);
     }
     (headers, "OK")
@@ -40,34 +42,35 @@ pub(super) async fn ping(State(api): State<Api>) -> (HeaderMap, &'static str) {
 pub(super) async fn version(State(api): State<Api>) -> Json<Value> {
     let node = api.backend.node_status();
     let Some(engine) = api.backend.engine() else {
-        return Json(render::version(&node, announced(None), None));
+        return Json(render::version(&node, max_version(None), None));
     };
-    let spoken = engine.spoken().await;
-    let behind = engine.get_json("/version").await.ok();
-    let version = announced(spoken.as_ref().map(|spoken| spoken.version.as_str()));
-    Json(render::version(&node, version, behind.as_ref()))
+    let engine_version = engine.version().await;
+    let from_engine = engine.get_json("/version").await.ok();
+    let version = max_version(engine_version.as_ref().map(|engine_version| engine_version.version.as_str()));
+    Json(render::version(&node, version, from_engine.as_ref()))
 }
 
 /// `GET /info`.
 pub(crate) async fn info(State(api): State<Api>) -> Json<Value> {
-    let snapshot = api.backend.snapshot(Want { nodes: Pick::All, ..Want::default() }).await.ok();
+    let snapshot = api.backend.snapshot(SnapshotQuery { nodes: Selector::All, ..SnapshotQuery::default() }).await.ok();
     // In a cluster, the node's status contains measured values.
     let measured = snapshot.as_ref().and_then(|snapshot| {
         snapshot.nodes.iter().find(|node| node.id == snapshot.me).and_then(|node| node.status.clone())
     });
-    let apart = match (api.backend.is_locked(), api.backend.waiting_for()) {
+    let inactive_state = match (api.backend.is_locked(), api.backend.waiting_for()) {
         (true, _) => (LocalNodeState::Locked, LOCKED.to_owned()),
         (false, Some(missing)) => (LocalNodeState::Pending, missing),
         (false, None) => (LocalNodeState::Inactive, String::new()),
     };
-    let own = render::info(&measured.unwrap_or_else(|| api.backend.node_status()), snapshot.as_ref(), apart);
+    let daemon =
+        render::info(&measured.unwrap_or_else(|| api.backend.node_status()), snapshot.as_ref(), inactive_state);
     Json(match api.backend.engine() {
-        Some(engine) => render::info_with_engine(own, engine.get_json("/info").await.map_err(|error| error.message)),
-        None => with_inventory(&api, own).await,
+        Some(engine) => render::info_with_engine(daemon, engine.get_json("/info").await.map_err(|error| error.message)),
+        None => with_inventory(&api, daemon).await,
     })
 }
 
-/// Adds what an engine would say of itself, as far as this node can tell.
+/// Adds the fields that a Docker Engine would report: counts of containers and images, kernel and plugins.
 async fn with_inventory(api: &Api, mut info: Value) -> Value {
     let Ok(inventory) = api.backend.inventory().await else { return info };
     let containers = inventory.containers(false).await.unwrap_or_else(|error| {

@@ -1,4 +1,4 @@
-//! Tests of the requests that are passed on to the engine behind a node. The engine is a fake on a real socket.
+//! Tests of the proxy to the Docker Engine, which is a fake on a real socket.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -16,15 +16,15 @@ use tokio::net::UnixListener;
 use tokio::sync::watch;
 
 use super::*;
-use crate::server::caller::{Caller, Who};
+use crate::server::caller::{Caller, Identity};
 
 mod overlay;
 
 const WAIT: Duration = Duration::from_secs(10);
 
-/// The state of the fake engine, with what it was asked.
+/// The state of the fake engine, with the requests that it received.
 #[derive(Default)]
-struct Asked {
+struct FakeEngine {
     swarm: AtomicUsize,
     bytes: AtomicUsize,
     /// Number of open streams and upgraded connections.
@@ -32,22 +32,22 @@ struct Asked {
 }
 
 /// Counts as an open connection until it is dropped.
-struct Open(Arc<Asked>);
+struct OpenConnection(Arc<FakeEngine>);
 
-impl Open {
-    fn new(asked: &Arc<Asked>) -> Self {
-        asked.open.send_modify(|open| *open += 1);
-        Self(asked.clone())
+impl OpenConnection {
+    fn new(fake_engine: &Arc<FakeEngine>) -> Self {
+        fake_engine.open.send_modify(|open| *open += 1);
+        Self(fake_engine.clone())
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenConnection {
     fn drop(&mut self) {
         self.0.open.send_modify(|open| *open -= 1);
     }
 }
 
-impl Asked {
+impl FakeEngine {
     async fn wait_for_open(&self, count: usize) {
         let mut open = self.open.subscribe();
         tokio::time::timeout(WAIT, open.wait_for(|open| *open == count)).await.unwrap().unwrap();
@@ -60,8 +60,8 @@ async fn ping(headers: HeaderMap) -> impl IntoResponse {
 }
 
 /// Sends one line and keeps the response open.
-async fn follow(State(asked): State<Arc<Asked>>) -> Body {
-    let open = Open::new(&asked);
+async fn follow(State(fake_engine): State<Arc<FakeEngine>>) -> Body {
+    let open = OpenConnection::new(&fake_engine);
     let lines = stream::unfold((open, false), |(open, sent)| async move {
         if sent {
             std::future::pending::<()>().await;
@@ -72,20 +72,20 @@ async fn follow(State(asked): State<Arc<Asked>>) -> Body {
 }
 
 /// Never answers a request.
-async fn hang(State(asked): State<Arc<Asked>>) -> StatusCode {
-    let _open = Open::new(&asked);
+async fn hang(State(fake_engine): State<Arc<FakeEngine>>) -> StatusCode {
+    let _open = OpenConnection::new(&fake_engine);
     std::future::pending().await
 }
 
 /// Echoes its input in capitals, and confirms the end of the input.
-async fn attach(State(asked): State<Arc<Asked>>, mut request: Request) -> Response {
+async fn attach(State(fake_engine): State<Arc<FakeEngine>>, mut request: Request) -> Response {
     assert_eq!(request.headers()[UPGRADE], "tcp");
     let upgrade = hyper::upgrade::on(&mut request);
-    let said = request.into_body().collect().await.unwrap().to_bytes();
+    let received = request.into_body().collect().await.unwrap().to_bytes();
     tokio::spawn(async move {
-        let _open = Open::new(&asked);
+        let _open = OpenConnection::new(&fake_engine);
         let (mut reader, mut writer) = tokio::io::split(TokioIo::new(upgrade.await.unwrap()));
-        writer.write_all(&said).await.unwrap();
+        writer.write_all(&received).await.unwrap();
         let mut buffer = [0; 64];
         while let Ok(count @ 1..) = reader.read(&mut buffer).await {
             buffer.make_ascii_uppercase();
@@ -102,19 +102,19 @@ async fn attach(State(asked): State<Arc<Asked>>, mut request: Request) -> Respon
     (StatusCode::SWITCHING_PROTOCOLS, headers, ()).into_response()
 }
 
-async fn build(State(asked): State<Arc<Asked>>, body: Body) -> &'static str {
-    let mut pieces = body.into_data_stream();
-    while let Some(piece) = pieces.next().await {
-        match piece {
-            Ok(piece) => asked.bytes.fetch_add(piece.len(), Ordering::SeqCst),
+async fn build(State(fake_engine): State<Arc<FakeEngine>>, body: Body) -> &'static str {
+    let mut chunks = body.into_data_stream();
+    while let Some(chunk) = chunks.next().await {
+        match chunk {
+            Ok(chunk) => fake_engine.bytes.fetch_add(chunk.len(), Ordering::SeqCst),
             Err(_) => return "broken",
         };
     }
     "{\"stream\":\"built\"}\n"
 }
 
-async fn swarm(State(asked): State<Arc<Asked>>) -> &'static str {
-    asked.swarm.fetch_add(1, Ordering::SeqCst);
+async fn swarm(State(fake_engine): State<Arc<FakeEngine>>) -> &'static str {
+    fake_engine.swarm.fetch_add(1, Ordering::SeqCst);
     "\"joined\""
 }
 
@@ -132,19 +132,19 @@ async fn no_network(Path(name): Path<String>) -> (StatusCode, Json<Value>) {
 }
 
 /// Starts a node with the fake engine behind it.
-async fn start() -> (Server, Arc<Asked>, tempfile::TempDir) {
-    start_as(Fake::new()).await
+async fn start() -> (Server, Arc<FakeEngine>, tempfile::TempDir) {
+    start_as(FakeBackend::new()).await
 }
 
 /// Starts the given node with the fake engine behind it.
-async fn start_as(fake: Fake) -> (Server, Arc<Asked>, tempfile::TempDir) {
+async fn start_as(fake: FakeBackend) -> (Server, Arc<FakeEngine>, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("docker.sock");
-    let asked = Arc::new(Asked::default());
+    let fake_engine = Arc::new(FakeEngine::default());
     let version = json!({"Components": [{"Name": "Engine", "Version": "20.10.24"}, {"Name": "runc", "Version": "1"}],
         "MinAPIVersion": "1.40"});
     let info = json!({"Name": "engine", "Containers": 7, "Labels": ["a=b"], "Swarm": {"LocalNodeState": "inactive"}});
-    // Nothing else is asked without the version.
+    // All other requests have an API version.
     let versioned = Router::new()
         .route("/version", get(Json(version)))
         .route("/info", get(Json(info)))
@@ -170,12 +170,12 @@ async fn start_as(fake: Fake) -> (Server, Arc<Asked>, tempfile::TempDir) {
         .route("/v1.41/containers/json", get(|uri: axum::http::Uri| async move { uri.to_string() }))
         .nest("/v1.41", versioned)
         .route("/{*path}", any(swarm))
-        .with_state(asked.clone());
+        .with_state(fake_engine.clone());
     let listener = UnixListener::bind(&path).unwrap();
     tokio::spawn(async move { axum::serve(listener, routes).await });
     let address = format!("unix://{}", path.display()).parse().unwrap();
-    let fake = Fake { engine: Some(Arc::new(Engine::new(address))), ..fake };
-    (Server::start(fake), asked, dir)
+    let fake = FakeBackend { engine: Some(Arc::new(Engine::new(address))), ..fake };
+    (Server::start(fake), fake_engine, dir)
 }
 
 fn request(method: Method, path: &str) -> axum::http::request::Builder {
@@ -194,9 +194,9 @@ async fn begin(server: &Server, request: Request) -> (Response, tokio_util::task
 }
 
 #[tokio::test]
-async fn both_introduce_themselves_together() {
+async fn version_and_info_merge_daemon_and_engine() {
     let (server, _, _dir) = start().await;
-    let (parts, _) = server.send_whole(Method::HEAD, "/_ping", "").await;
+    let (parts, _) = server.send_for_parts(Method::HEAD, "/_ping", "").await;
     for (name, want) in [("api-version", "1.41"), ("builder-version", "2"), ("swarm", "active/manager")] {
         assert_eq!(parts.headers[name], want);
     }
@@ -211,15 +211,15 @@ async fn both_introduce_themselves_together() {
 }
 
 #[tokio::test]
-async fn requests_are_passed_on_as_they_came() {
+async fn requests_are_forwarded_unchanged() {
     let (server, _, _dir) = start().await;
     let path = "/v1.41/containers/json?all=1&filters=%7B%22name%22:%7B%22a%22:true%7D%7D";
     assert_eq!(server.send(Method::GET, path, "").await, (StatusCode::OK, Bytes::from(path)));
-    let (parts, body) = server.send_whole(Method::HEAD, "/v1.41/containers/x/archive?path=/etc", "").await;
+    let (parts, body) = server.send_for_parts(Method::HEAD, "/v1.41/containers/x/archive?path=/etc", "").await;
     assert_eq!((parts.status, body.len()), (StatusCode::OK, 0));
     assert_eq!(parts.headers["x-docker-container-path-stat"], "e30=");
     assert_eq!(parts.headers[CONTENT_LENGTH], "7");
-    let refused = server.refused(Method::GET, "/v1.41/networks/none", "").await;
+    let refused = server.expect_error(Method::GET, "/v1.41/networks/none", "").await;
     assert_eq!(refused, (404, "network none not found".to_owned()));
 }
 
@@ -228,8 +228,8 @@ fn names(list: &Value) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn networks_are_the_clusters_and_the_engines() {
-    let (server, asked, _dir) = start().await;
+async fn network_routes_merge_cluster_and_engine() {
+    let (server, fake_engine, _dir) = start().await;
     let (status, _) = server.send(Method::POST, "/v1.41/networks/create", r#"{"Name":"ov","Driver":"overlay"}"#).await;
     assert_eq!(status, StatusCode::CREATED);
     let local = r#"{"Name":"br","Driver":"bridge"}"#;
@@ -244,15 +244,15 @@ async fn networks_are_the_clusters_and_the_engines() {
     assert_eq!(names(&dangling), ["bridge"]);
     assert_eq!(server.get("/networks/ov").await["Driver"], "overlay");
     assert_eq!(server.get("/networks/bridge").await, json!({"Name": "bridge"}));
-    let refused = server.refused(Method::DELETE, "/networks/bridge", "").await;
+    let refused = server.expect_error(Method::DELETE, "/networks/bridge", "").await;
     assert_eq!(refused, (403, "predefined".to_owned()));
-    let refused = server.refused(Method::POST, "/networks/prune?broken", "").await;
+    let refused = server.expect_error(Method::POST, "/networks/prune?broken", "").await;
     assert_eq!(refused, (409, "a prune operation is already running".to_owned()));
-    assert_eq!(asked.swarm.load(Ordering::SeqCst), 0);
+    assert_eq!(fake_engine.swarm.load(Ordering::SeqCst), 0);
 }
 
 #[tokio::test]
-async fn both_prune_their_networks() {
+async fn network_prune_covers_cluster_and_engine() {
     let (server, _, _dir) = start().await;
     server.send(Method::POST, "/networks/create", r#"{"Name":"ov","Driver":"overlay"}"#).await;
     let prune = async |query: &str| {
@@ -267,42 +267,42 @@ async fn both_prune_their_networks() {
 
 #[tokio::test]
 async fn outside_any_cluster_all_networks_are_the_engines() {
-    let (server, _, _dir) = start_as(Fake { in_cluster: false, ..Fake::new() }).await;
+    let (server, _, _dir) = start_as(FakeBackend { in_cluster: false, ..FakeBackend::new() }).await;
     assert_eq!(names(&server.get("/networks").await), ["bridge"]);
     assert_eq!(server.get("/networks/bridge").await, json!({"Name": "bridge"}));
     assert_eq!(server.send(Method::POST, "/networks/prune", "").await.0, StatusCode::OK);
 }
 
 #[tokio::test]
-async fn a_large_upload_of_unknown_length_is_not_kept() {
-    const PIECES: usize = 96;
-    const PIECE: usize = 1 << 20; // together far more than what the node's own requests may hold
-    let (server, asked, _dir) = start().await;
-    let pieces = (0..PIECES).map(|_| Ok::<_, std::io::Error>(Frame::data(Bytes::from(vec![7; PIECE]))));
-    let body = Body::new(StreamBody::new(stream::iter(pieces)));
+async fn a_large_chunked_upload_is_not_buffered() {
+    const CHUNKS: usize = 96;
+    const CHUNK: usize = 1 << 20; // together far more than what the node's own requests may hold
+    let (server, fake_engine, _dir) = start().await;
+    let chunks = (0..CHUNKS).map(|_| Ok::<_, std::io::Error>(Frame::data(Bytes::from(vec![7; CHUNK]))));
+    let body = Body::new(StreamBody::new(stream::iter(chunks)));
     let (response, _connection) = begin(&server, request(Method::POST, "/v1.41/build").body(body).unwrap()).await;
     assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "{\"stream\":\"built\"}\n");
-    assert_eq!(asked.bytes.load(Ordering::SeqCst), PIECES * PIECE);
+    assert_eq!(fake_engine.bytes.load(Ordering::SeqCst), CHUNKS * CHUNK);
 }
 
 #[tokio::test]
-async fn a_client_that_goes_away_ends_what_the_engine_does_for_it() {
-    let (server, asked, _dir) = start().await;
+async fn a_disconnect_closes_the_engine_connection() {
+    let (server, fake_engine, _dir) = start().await;
     let logs = request(Method::GET, "/v1.41/containers/x/logs?follow=1").body(Body::empty()).unwrap();
     let (response, connection) = begin(&server, logs).await;
     let first = response.into_body().into_data_stream().next().await.unwrap().unwrap();
     assert_eq!(first, "line\n");
-    asked.wait_for_open(1).await;
+    fake_engine.wait_for_open(1).await;
     drop(connection);
-    asked.wait_for_open(0).await;
+    fake_engine.wait_for_open(0).await;
     // The same holds before a response has begun.
     let wait = request(Method::POST, "/v1.41/containers/x/wait").body(Body::empty()).unwrap();
     let waiting = async { drop(begin(&server, wait).await) };
     tokio::select! {
         () = waiting => unreachable!("it never answers"),
-        () = asked.wait_for_open(1) => {}
+        () = fake_engine.wait_for_open(1) => {}
     }
-    asked.wait_for_open(0).await;
+    fake_engine.wait_for_open(0).await;
 }
 
 async fn attached(
@@ -323,31 +323,31 @@ async fn attached(
 }
 
 #[tokio::test]
-async fn attached_clients_hear_the_answer_to_their_last_word() {
-    let (server, asked, _dir) = start().await;
+async fn attached_clients_get_output_after_a_half_close() {
+    let (server, fake_engine, _dir) = start().await;
     let (mut client, _connection) = attached(&server).await;
     client.write_all(b"abc").await.unwrap();
     client.shutdown().await.unwrap();
     let mut heard = String::new();
     tokio::time::timeout(WAIT, client.read_to_string(&mut heard)).await.unwrap().unwrap();
     assert_eq!(heard, "hello ABCEND");
-    asked.wait_for_open(0).await;
+    fake_engine.wait_for_open(0).await;
 }
 
 #[tokio::test]
-async fn an_attached_client_that_goes_away_is_noticed_in_silence() {
-    let (server, asked, _dir) = start().await;
+async fn a_disconnect_is_detected_on_an_idle_attach() {
+    let (server, fake_engine, _dir) = start().await;
     let (mut client, connection) = attached(&server).await;
     client.write_all(b"quiet").await.unwrap();
     let mut heard = [0; 11];
     client.read_exact(&mut heard).await.unwrap();
     assert_eq!(&heard, b"hello QUIET");
-    asked.wait_for_open(1).await;
+    fake_engine.wait_for_open(1).await;
     drop((client, connection));
     // The fake engine waits for ever, so only the client's end of the connection shows that it is gone.
     let engine = server.fake.engine.clone().unwrap();
     let is_free = async {
-        while engine.in_use() > 0 {
+        while engine.in_flight() > 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -355,8 +355,8 @@ async fn an_attached_client_that_goes_away_is_noticed_in_silence() {
 }
 
 #[tokio::test]
-async fn no_way_leads_to_the_engines_own_swarm() {
-    let (server, asked, _dir) = start().await;
+async fn the_engines_swarm_routes_are_unreachable() {
+    let (server, fake_engine, _dir) = start().await;
     for (path, want) in [
         ("/v1.41/swarm/init", 400), // the cluster's own, which asks for JSON
         ("/v1.41/containers/../swarm/init", 400),
@@ -370,14 +370,14 @@ async fn no_way_leads_to_the_engines_own_swarm() {
         ("/v1.41/secrets/create", 400),
         ("/v1.41/configs/create", 400),
     ] {
-        let (status, message) = server.refused(Method::POST, path, "").await;
+        let (status, message) = server.expect_error(Method::POST, path, "").await;
         assert_eq!(status, want, "{path}: {message}");
     }
-    assert_eq!(asked.swarm.load(Ordering::SeqCst), 0);
+    assert_eq!(fake_engine.swarm.load(Ordering::SeqCst), 0);
 }
 
 #[tokio::test]
-async fn images_for_all_nodes_are_not_the_engines_alone() {
+async fn a_load_for_all_nodes_is_not_proxied() {
     let (server, _, _dir) = start().await;
     let (status, body) = server.send(Method::POST, "/images/load", "archive").await;
     assert_eq!((status, body), (StatusCode::OK, "{\"stream\":\"Loaded image: behind:1\\n\"}\n".into()));
@@ -388,12 +388,12 @@ async fn images_for_all_nodes_are_not_the_engines_alone() {
 
 #[tokio::test]
 async fn other_nodes_never_reach_the_engine() {
-    let (server, asked, _dir) = start().await;
+    let (server, fake_engine, _dir) = start().await;
     let router = router(server.fake.clone(), Arc::new(Metrics::new(Registry::default())));
     let (ours, theirs) = duplex(4096);
     let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
         let mut request = request.map(Body::new);
-        request.extensions_mut().insert(super::super::FromPeer(super::OTHER, Role::Worker));
+        request.extensions_mut().insert(crate::FromPeer(OTHER, Role::Worker));
         tower_call(router.clone(), request)
     });
     tokio::spawn(hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(theirs), service));
@@ -402,7 +402,7 @@ async fn other_nodes_never_reach_the_engine() {
     let request = request(Method::GET, "/v1.41/containers/json").body(Body::empty()).unwrap();
     let response = sender.send_request(request).await.unwrap();
     assert_eq!(response.status(), StatusCode::NOT_IMPLEMENTED);
-    assert_eq!(asked.swarm.load(Ordering::SeqCst), 0);
+    assert_eq!(fake_engine.swarm.load(Ordering::SeqCst), 0);
 }
 
 async fn tower_call(router: Router, request: Request) -> Result<Response, std::convert::Infallible> {
@@ -411,14 +411,14 @@ async fn tower_call(router: Router, request: Request) -> Result<Response, std::c
 }
 
 #[tokio::test]
-async fn an_engine_that_is_away_takes_nothing_of_the_cluster_with_it() {
+async fn cluster_routes_work_while_the_engine_is_down() {
     let dir = tempfile::tempdir().unwrap();
     let address = format!("unix://{}/nosuch.sock", dir.path().display());
-    let fake = Fake { engine: Some(Arc::new(Engine::new(address.parse().unwrap()))), ..Fake::new() };
+    let fake = FakeBackend { engine: Some(Arc::new(Engine::new(address.parse().unwrap()))), ..FakeBackend::new() };
     let server = Server::start(fake);
-    let (parts, _) = server.send_whole(Method::HEAD, "/_ping", "").await;
+    let (parts, _) = server.send_for_parts(Method::HEAD, "/_ping", "").await;
     assert_eq!((parts.status, &parts.headers["api-version"]), (StatusCode::OK, &"1.50".parse().unwrap()));
-    let (status, message) = server.refused(Method::GET, "/v1.41/containers/json", "").await;
+    let (status, message) = server.expect_error(Method::GET, "/v1.41/containers/json", "").await;
     assert_eq!(status, 503);
     assert!(message.starts_with(&format!("the Docker Engine at {address} does not answer: ")), "{message}");
     assert_eq!(server.get("/services").await[0]["Spec"]["Name"], "web");
@@ -428,20 +428,22 @@ async fn an_engine_that_is_away_takes_nothing_of_the_cluster_with_it() {
 
 #[tokio::test]
 async fn a_user_with_many_requests_to_the_engine_leaves_room_for_others() {
-    let (server, asked, _dir) = start().await;
+    let (server, fake_engine, _dir) = start().await;
     let mut held = Vec::new();
-    let Limits { total, own, .. } = crate::docker_proxy::REQUESTS;
+    let Limits { total, own, .. } = crate::docker_proxy::REQUEST_LIMITS;
     for _ in 0..total - own {
         let logs = request(Method::GET, "/v1.41/containers/x/logs").body(Body::empty()).unwrap();
         held.push(begin(&server, logs).await);
     }
-    let (status, message) = server.refused(Method::GET, "/v1.41/containers/json", "").await;
+    let (status, message) = server.expect_error(Method::GET, "/v1.41/containers/json", "").await;
     assert_eq!((status, message.as_str()), (503, "too many requests to the Docker Engine; try again"));
     let router = router(server.fake.clone(), Arc::new(Metrics::new(Registry::default())));
     let mut of_another = request(Method::GET, "/v1.41/containers/json").body(Body::empty()).unwrap();
-    of_another.extensions_mut().insert(Caller { who: Who::Program { uid: u32::MAX, pid: 1 }, reads_only: false });
+    of_another
+        .extensions_mut()
+        .insert(Caller { identity: Identity::UnixProcess { uid: u32::MAX, pid: 1 }, read_only: false });
     assert_eq!(tower_call(router, of_another).await.unwrap().status(), StatusCode::OK, "another user is answered");
     held.clear();
-    asked.wait_for_open(0).await;
+    fake_engine.wait_for_open(0).await;
     assert_eq!(server.send(Method::GET, "/v1.41/containers/json", "").await.0, StatusCode::OK);
 }

@@ -84,7 +84,7 @@ fn seconds(moment: WallTime) -> String {
 
 #[tokio::test]
 async fn new_clients_get_recent_events() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     for (name, time) in [("a", at(-30)), ("b", at(-20)), ("c", at(-10))] {
         server.fake.events.publish(event(name, time));
     }
@@ -102,7 +102,7 @@ async fn new_clients_get_recent_events() {
 
 #[tokio::test]
 async fn events_are_streamed_as_they_happen() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     server.fake.events.publish(event("before", at(-30)));
     let mut all = Lines::open(&server, "/events").await;
     let mut past_too = Lines::open(&server, &format!("/events?since={}", seconds(at(-60)))).await;
@@ -118,8 +118,8 @@ async fn events_are_streamed_as_they_happen() {
 }
 
 #[tokio::test]
-async fn questions_that_make_no_sense_are_refused() {
-    let server = Server::start(Fake::new());
+async fn invalid_queries_are_rejected() {
+    let server = Server::start(FakeBackend::new());
     for (query, message) in [
         ("filters=%7B%22colour%22:%5B%22red%22%5D%7D", "invalid filter 'colour'"),
         ("since=x", "invalid value for since: x"),
@@ -128,13 +128,13 @@ async fn questions_that_make_no_sense_are_refused() {
             "`since` time (1970-01-01T00:00:02.000000000Z) cannot be after `until` time (1970-01-01T00:00:01.000000000Z)",
         ),
     ] {
-        assert_eq!(server.refused(Method::GET, &format!("/events?{query}"), "").await, (400, message.to_owned()));
+        assert_eq!(server.expect_error(Method::GET, &format!("/events?{query}"), "").await, (400, message.to_owned()));
     }
 }
 
 #[tokio::test]
 async fn a_slow_reader_gets_an_overflow_event_and_is_dropped() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     let mut slow = Lines::open(&server, "/events").await;
     server.fake.events.publish(event("first", at(0)));
     assert_eq!(slow.name().await.as_deref(), Some("first"));
@@ -148,7 +148,7 @@ async fn a_slow_reader_gets_an_overflow_event_and_is_dropped() {
     let last = last.unwrap();
     assert_eq!((&last["Type"], &last["Action"]), (&json!("daemon"), &json!("overflow")));
     let error = last["Actor"]["Attributes"]["error"].as_str().unwrap();
-    assert!(error.contains("events are missing, and no more come"), "{error}");
+    assert!(error.contains("events were dropped, and the stream ends here"), "{error}");
 }
 
 fn container_line(name: &str, time: WallTime) -> String {
@@ -182,13 +182,13 @@ async fn engine(asked: Arc<AtomicUsize>, path: &std::path::Path) {
 }
 
 #[tokio::test]
-async fn an_engines_own_events_are_among_them() {
+async fn engine_events_are_merged_in() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("docker.sock");
     let asked = Arc::new(AtomicUsize::new(0));
     engine(asked.clone(), &path).await;
     let engine = Engine::new(format!("unix://{}", path.display()).parse().unwrap());
-    let server = Server::start(Fake { engine: Some(Arc::new(engine)), ..Fake::new() });
+    let server = Server::start(FakeBackend { engine: Some(Arc::new(engine)), ..FakeBackend::new() });
     for (name, time) in [("a", at(-30)), ("b", at(-20)), ("c", at(-10))] {
         server.fake.events.publish(event(name, time));
     }
@@ -205,11 +205,11 @@ async fn an_engines_own_events_are_among_them() {
 }
 
 #[tokio::test]
-async fn events_of_an_engine_that_is_away_are_not_passed_over_in_silence() {
+async fn an_unreachable_engine_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Engine::new(format!("unix://{}/nosuch.sock", dir.path().display()).parse().unwrap());
-    let server = Server::start(Fake { engine: Some(Arc::new(engine)), ..Fake::new() });
-    let (status, message) = server.refused(Method::GET, "/events?since=1", "").await;
+    let server = Server::start(FakeBackend { engine: Some(Arc::new(engine)), ..FakeBackend::new() });
+    let (status, message) = server.expect_error(Method::GET, "/events?since=1", "").await;
     assert!(status == 503 && message.contains("does not answer"), "{status} {message}");
     let swarm_only = format!("/events?until={}&filters=%7B%22scope%22:%5B%22swarm%22%5D%7D", seconds(at(0)));
     assert_eq!(Lines::open(&server, &swarm_only).await.rest().await, [""; 0]);

@@ -28,7 +28,7 @@ mod container_ops;
 pub(super) mod stats;
 
 /// The inventory of a node without an engine: a running container, an ended one and one that was never started.
-pub(super) struct Shelf;
+pub(super) struct FakeInventory;
 
 fn at(seconds: u64) -> WallTime {
     WallTime(NOW.0 - seconds * 1_000_000_000)
@@ -103,7 +103,7 @@ fn container(number: u32, state: ContainerState, created: WallTime, sizes: bool)
 }
 
 #[async_trait]
-impl Inventory for Shelf {
+impl Inventory for FakeInventory {
     async fn containers(&self, sizes: bool) -> Result<Vec<ContainerInfo>, DriverError> {
         let ended = ContainerState::Exited {
             code: 137,
@@ -164,7 +164,7 @@ impl Inventory for Shelf {
 }
 
 #[async_trait]
-impl Images for Shelf {
+impl Images for FakeInventory {
     async fn push(
         &self,
         image: &str,
@@ -237,7 +237,7 @@ impl Images for Shelf {
 }
 
 #[async_trait]
-impl Volumes for Shelf {
+impl Volumes for FakeInventory {
     async fn remove_volume(&self, name: &str) -> Result<VolumeRemoval, DriverError> {
         Ok(match name {
             "idle" => VolumeRemoval::Removed,
@@ -278,15 +278,15 @@ impl Volumes for Shelf {
 }
 
 pub(super) fn server() -> Server {
-    Server::start(Fake { inventory: Some(Arc::new(Shelf)), ..Fake::new() })
+    Server::start(FakeBackend { inventory: Some(Arc::new(FakeInventory)), ..FakeBackend::new() })
 }
 
 #[tokio::test]
-async fn a_registry_is_asked_as_the_user_that_asks() {
+async fn registry_queries_use_the_callers_credentials() {
     let server = server();
     let auth = base64::engine::general_purpose::URL_SAFE.encode(r#"{"username":"u","password":"p"}"#);
     let path = "/v1.50/distribution/reg:5000/web:1/json";
-    let (status, body) = server.send_as(&auth, Method::GET, path, "").await;
+    let (status, body) = server.send_with_auth(&auth, Method::GET, path, "").await;
     assert_eq!(status, StatusCode::OK);
     let want = json!({"Descriptor": {"mediaType": "m", "digest": "sha256:aa", "size": 7},
         "Platforms": [{"architecture": "amd64", "os": "linux"}]});
@@ -296,12 +296,12 @@ async fn a_registry_is_asked_as_the_user_that_asks() {
         ("nosuch", 404, "manifest unknown: manifest unknown"),
     ] {
         let path = format!("/distribution/{image}/json");
-        assert_eq!(server.refused(Method::GET, &path, "").await, (status, message.to_owned()));
+        assert_eq!(server.expect_error(Method::GET, &path, "").await, (status, message.to_owned()));
     }
 }
 
 #[tokio::test]
-async fn a_login_is_checked_and_never_repeated() {
+async fn a_login_is_checked_and_never_echoed() {
     let server = server();
     let good = r#"{"username":"u","password":"p","email":"","serveraddress":"https://reg:5000/v2/"}"#;
     let (status, body) = server.send(Method::POST, "/v1.50/auth", good).await;
@@ -312,18 +312,18 @@ async fn a_login_is_checked_and_never_repeated() {
         (r#"{"username":["hidden"]}"#.to_owned(), 400, "invalid JSON: expected an object with username, password"),
         ("\"hidden\"".to_owned(), 400, "invalid JSON: expected an object with username, password"),
     ] {
-        let (got, message) = server.refused(Method::POST, "/auth", body).await;
+        let (got, message) = server.expect_error(Method::POST, "/auth", body).await;
         assert!(got == status && message.starts_with(want) && !message.contains("hidden"), "{message}");
     }
 }
 
 #[tokio::test]
-async fn a_pull_without_a_tag_takes_all_up_to_a_failure() {
+async fn a_pull_without_a_tag_pulls_all_tags_until_one_fails() {
     let auth = base64::engine::general_purpose::URL_SAFE.encode(r#"{"username":"u","password":"p"}"#);
-    let (_, body) = server().send_as(&auth, Method::POST, "/images/create?fromImage=web", "").await;
+    let (_, body) = server().send_with_auth(&auth, Method::POST, "/images/create?fromImage=web", "").await;
     let lines: Vec<Value> = serde_json::Deserializer::from_slice(&body).into_iter().collect::<Result<_, _>>().unwrap();
-    let begun = lines.iter().filter(|line| line["status"] == "Pulling from library/web");
-    assert_eq!(begun.map(|line| &line["id"]).collect::<Vec<_>>(), ["1", "broken"]);
+    let has_started = lines.iter().filter(|line| line["status"] == "Pulling from library/web");
+    assert_eq!(has_started.map(|line| &line["id"]).collect::<Vec<_>>(), ["1", "broken"]);
     assert!(lines.last().unwrap()["error"].is_string(), "{lines:?}");
 }
 
@@ -341,10 +341,10 @@ async fn changes_of_images_and_volumes_are_events() {
         (Method::DELETE, "/volumes/idle", ""),
         (Method::DELETE, "/volumes/data", ""),
     ] {
-        server.send_as(&auth, method, path, body).await;
+        server.send_with_auth(&auth, method, path, body).await;
     }
-    let events = server.fake.events.listen().before;
-    let told: Vec<_> = events.iter().map(|event| format!("{} {} {}", event.kind, event.action, event.id)).collect();
+    let events = server.fake.events.subscribe().history;
+    let reported: Vec<_> = events.iter().map(|event| format!("{} {} {}", event.kind, event.action, event.id)).collect();
     let want = [
         "image pull lab/web:1",
         "image load sha256:6d",
@@ -353,11 +353,11 @@ async fn changes_of_images_and_volumes_are_events() {
         "volume create new",
         "volume destroy idle",
     ];
-    assert_eq!(told, want);
+    assert_eq!(reported, want);
 }
 
 #[tokio::test]
-async fn images_are_listed_by_their_age_beside_another() {
+async fn images_are_filtered_by_before_and_since() {
     let server = server();
     let count = async |key: &str, other: &str| {
         let filters = format!("%7B%22{key}%22:%5B%22{other}%22%5D%7D");
@@ -369,7 +369,7 @@ async fn images_are_listed_by_their_age_beside_another() {
 }
 
 #[tokio::test]
-async fn a_pull_tells_what_it_does() {
+async fn a_pull_streams_its_progress() {
     let server = server();
     let auth = base64::engine::general_purpose::URL_SAFE.encode(r#"{"username":"u","password":"p"}"#);
     let layer = |status: &str| json!({"status": status, "id": "aabbccddeeff", "progressDetail": {}});
@@ -390,14 +390,14 @@ async fn a_pull_tells_what_it_does() {
         ),
     ] {
         let path = format!("/v1.50/images/create?fromImage=reg%3A5000%2Fweb&tag={tag}");
-        let (status, body) = server.send_as(&auth, Method::POST, &path, "").await;
+        let (status, body) = server.send_with_auth(&auth, Method::POST, &path, "").await;
         let lines: Vec<Value> =
             serde_json::Deserializer::from_slice(&body).into_iter().collect::<Result<_, _>>().unwrap();
         assert_eq!((status, &lines[0]["status"]), (StatusCode::OK, &first["status"]));
         assert_eq!((&lines[1]["progressDetail"]["current"], &lines[2]), (&json!(3), &layer("Download complete")));
         assert_eq!(lines[3..], last, "{tag}");
     }
-    let refused = server.refused(Method::POST, "/images/create?fromImage=reg%3A5000%2Fweb&tag=1", "").await;
+    let refused = server.expect_error(Method::POST, "/images/create?fromImage=reg%3A5000%2Fweb&tag=1", "").await;
     assert_eq!(refused, (404, "No such image: reg:5000/web:1 on n1: no basic auth credentials".to_owned()));
 }
 
@@ -429,7 +429,7 @@ async fn containers_are_listed_as_docker_lists_them() {
 }
 
 #[tokio::test]
-async fn listings_are_restricted_as_asked() {
+async fn container_listings_are_filtered() {
     let server = server();
     for (query, want) in [
         ("limit=2", &["3", "2"][..]),
@@ -463,7 +463,7 @@ async fn listings_are_restricted_as_asked() {
         ("%22publish%22:%5B%22x%22%5D", 400, "invalid filter 'publish'"),
     ] {
         let path = format!("/containers/json?filters=%7B{filter}%7D");
-        assert_eq!(server.refused(Method::GET, &path, "").await, (status, message.to_owned()));
+        assert_eq!(server.expect_error(Method::GET, &path, "").await, (status, message.to_owned()));
     }
 }
 
@@ -504,11 +504,11 @@ async fn a_container_is_found_by_name_and_by_identifier() {
         (&json!("created"), &json!("0001-01-01T00:00:00Z"))
     );
     for path in ["/containers/nosuch/json", "/containers/nosuch/logs?stdout=1", "/containers/web/json"] {
-        let (status, message) = server.refused(Method::GET, path, "").await;
+        let (status, message) = server.expect_error(Method::GET, path, "").await;
         assert!(status == 404 && message.starts_with("No such container: "), "{path}: {message}");
     }
     for (method, path) in [(Method::GET, "/containers/111/attach/ws"), (Method::POST, "/containers/111/checkpoints")] {
-        let (status, message) = server.refused(method, path, "").await;
+        let (status, message) = server.expect_error(method, path, "").await;
         assert!(
             status == 501 && message.starts_with("this operation on containers is not supported yet ("),
             "{path}: {message}"
@@ -517,7 +517,7 @@ async fn a_container_is_found_by_name_and_by_identifier() {
 }
 
 #[tokio::test]
-async fn programs_are_begun_once_and_in_containers_that_run() {
+async fn an_exec_starts_once_and_needs_a_running_container() {
     let server = server();
     for (container, body, status, want) in [
         ("nosuch", r#"{"Cmd":["a"]}"#, 404, "No such container: nosuch"),
@@ -525,7 +525,7 @@ async fn programs_are_begun_once_and_in_containers_that_run() {
         ("222", r#"{"Cmd":null}"#, 400, "No exec command specified"),
         ("222", r#"{"Cmd":["a"],"Privileged":true}"#, 501, "exec --privileged is not supported"),
     ] {
-        let (got, message) = server.refused(Method::POST, &format!("/containers/{container}/exec"), body).await;
+        let (got, message) = server.expect_error(Method::POST, &format!("/containers/{container}/exec"), body).await;
         assert!(got == status && message.contains(want), "{body}: {got} {message}");
     }
     let body = r#"{"Cmd":["a","b"],"Tty":true,"ConsoleSize":[3,4],"AttachStdin":true}"#;
@@ -533,35 +533,38 @@ async fn programs_are_begun_once_and_in_containers_that_run() {
     let created: Value = serde_json::from_slice(&body).unwrap();
     assert_eq!(status, StatusCode::CREATED, "{created}");
     let path = |what| format!("/exec/{}/{what}", created["Id"].as_str().unwrap());
-    let told = server.get(&path("json")).await;
-    assert_eq!((&told["Running"], &told["OpenStdin"], &told["ExitCode"]), (&json!(false), &json!(true), &Value::Null));
-    let (status, _) = server.refused(Method::POST, &path("resize?h=1&w=2"), "").await;
+    let reported = server.get(&path("json")).await;
+    assert_eq!(
+        (&reported["Running"], &reported["OpenStdin"], &reported["ExitCode"]),
+        (&json!(false), &json!(true), &Value::Null)
+    );
+    let (status, _) = server.expect_error(Method::POST, &path("resize?h=1&w=2"), "").await;
     assert_eq!(status, 409, "it does not run");
     // The fake node cannot run programs.
-    let (status, _) = server.refused(Method::POST, &path("start"), r#"{"Detach":true}"#).await;
+    let (status, _) = server.expect_error(Method::POST, &path("start"), r#"{"Detach":true}"#).await;
     assert_eq!(status, 404);
     assert_eq!(server.get(&path("json")).await["ExitCode"], 126);
-    let (status, message) = server.refused(Method::POST, &path("start"), "{}").await;
+    let (status, message) = server.expect_error(Method::POST, &path("start"), "{}").await;
     assert!(status == 409 && message.ends_with("has already run"), "{message}");
-    let (status, message) = server.refused(Method::GET, "/exec/nosuch/json", "").await;
+    let (status, message) = server.expect_error(Method::GET, "/exec/nosuch/json", "").await;
     assert_eq!((status, message.as_str()), (404, "No such exec instance: nosuch"));
 }
 
 #[tokio::test]
-async fn output_of_a_container_ends_when_asked() {
+async fn container_logs_end_at_until() {
     let server = server();
     let (status, body) = server.send(Method::GET, "/containers/222/logs?stdout=1&stderr=1", "").await;
     assert_eq!((status, &body[..]), (StatusCode::OK, &b"\x01\0\0\0\0\0\0\x06hello\n\x02\0\0\0\0\0\0\x05oops\n"[..]));
     let (_, body) = server.send(Method::GET, "/containers/222/logs?stderr=1&details=1&timestamps=1", "").await;
     assert_eq!(&body[8..], b"1970-01-01T00:00:00.000000000Z  oops\n");
-    let (status, message) = server.refused(Method::GET, "/containers/222/logs", "").await;
+    let (status, message) = server.expect_error(Method::GET, "/containers/222/logs", "").await;
     assert_eq!((status, message.as_str()), (400, "Bad parameters: you must choose at least one stream"));
-    let (status, message) = server.refused(Method::GET, "/containers/222/logs?stdout=1&until=x", "").await;
+    let (status, message) = server.expect_error(Method::GET, "/containers/222/logs?stdout=1&until=x", "").await;
     assert_eq!((status, message.as_str()), (400, "invalid value for until: x"));
 }
 
 #[tokio::test]
-async fn images_volumes_and_what_they_take_are_shown() {
+async fn images_volumes_and_their_disk_usage_are_shown() {
     let server = server();
     let image = server.get("/images/lab/web:2/json").await;
     assert_eq!((&image["Id"], &image["Os"], &image["Size"]), (&json!("sha256:7e"), &json!("linux"), &json!(150)));
@@ -569,7 +572,7 @@ async fn images_volumes_and_what_they_take_are_shown() {
         (&image["RootFS"]["Layers"], &image["Config"]["Cmd"]),
         (&json!(["sha256:aa", "sha256:bb"]), &json!(["/web"]))
     );
-    let (status, message) = server.refused(Method::GET, "/images/nosuch/json", "").await;
+    let (status, message) = server.expect_error(Method::GET, "/images/nosuch/json", "").await;
     assert_eq!((status, message.as_str()), (404, "no such image: nosuch: No such image: nosuch"));
 
     let volumes = server.get("/volumes?filters=%7B%22name%22:%5B%22da%22%5D%7D").await;
@@ -580,9 +583,9 @@ async fn images_volumes_and_what_they_take_are_shown() {
         (Method::DELETE, "/volumes/x", 404, "get x: no such volume"),
         (Method::DELETE, "/volumes/data", 409, "remove data: volume is in use - [c1, c2]"),
     ] {
-        assert_eq!(server.refused(method, path, "").await, (status, message.to_owned()));
+        assert_eq!(server.expect_error(method, path, "").await, (status, message.to_owned()));
     }
-    assert_eq!(server.refused(Method::GET, "/networks/x", "").await, (404, "network x not found".to_owned()));
+    assert_eq!(server.expect_error(Method::GET, "/networks/x", "").await, (404, "network x not found".to_owned()));
 
     let usage = server.get("/system/df").await;
     assert_eq!(usage["LayersSize"], 150);
@@ -596,13 +599,16 @@ async fn images_volumes_and_what_they_take_are_shown() {
         (&images["Volumes"], &images["Containers"], &images["LayersSize"]),
         (&json!([]), &json!([]), &json!(150))
     );
-    assert_eq!(server.refused(Method::GET, "/system/df?type=x", "").await, (400, "unknown object type: x".to_owned()));
+    assert_eq!(
+        server.expect_error(Method::GET, "/system/df?type=x", "").await,
+        (400, "unknown object type: x".to_owned())
+    );
 }
 
 #[tokio::test]
-async fn a_driver_that_tells_nothing_is_refused_by_name() {
-    let server = Server::start(Fake::new());
-    let (status, message) = server.refused(Method::GET, "/containers/json", "").await;
+async fn a_driver_without_an_inventory_is_reported_as_unsupported() {
+    let server = Server::start(FakeBackend::new());
+    let (status, message) = server.expect_error(Method::GET, "/containers/json", "").await;
     assert_eq!((status, message.as_str()), (501, "looking at containers is not supported yet"));
 }
 
@@ -623,6 +629,7 @@ async fn a_node_without_an_engine_is_pruned_as_docker_prunes_one() {
         let (status, body) = server.send(Method::POST, path, "").await;
         assert_eq!((status, serde_json::from_slice::<Value>(&body).unwrap()), (StatusCode::OK, want), "{path}");
     }
-    let (status, message) = server.refused(Method::POST, "/images/prune?filters=%7B%22name%22:%5B%5D%7D", "").await;
+    let (status, message) =
+        server.expect_error(Method::POST, "/images/prune?filters=%7B%22name%22:%5B%5D%7D", "").await;
     assert_eq!((status, &*message), (400, "invalid filter 'name'"));
 }

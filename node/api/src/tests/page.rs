@@ -8,10 +8,10 @@ use super::*;
 use crate::events::{Event, Scope};
 
 /// A name that tries to inject a script.
-const JOKE: &str = "\"'><script>alert(1)</script>";
+const INJECTION: &str = "\"'><script>alert(1)</script>";
 
 async fn page(server: &Server, path: &str) -> (axum::http::response::Parts, String) {
-    let (parts, body) = server.send_whole(Method::GET, path, "").await;
+    let (parts, body) = server.send_for_parts(Method::GET, path, "").await;
     (parts, String::from_utf8(body.to_vec()).unwrap())
 }
 
@@ -22,7 +22,7 @@ fn between<'a>(text: &'a str, begin: &str, end: &str) -> &'a str {
 
 #[tokio::test]
 async fn the_page_shows_the_cluster() {
-    let fake = Fake { other_is: NodeState::Down, ..Fake::new() };
+    let fake = FakeBackend { other_state: NodeState::Down, ..FakeBackend::new() };
     fake.events.publish(Event {
         kind: "service",
         action: "update",
@@ -66,26 +66,27 @@ async fn the_page_shows_the_cluster() {
 }
 
 #[tokio::test]
-async fn nothing_that_anybody_wrote_becomes_markup() {
-    let fake = Fake::new();
+async fn user_input_is_escaped() {
+    let fake = FakeBackend::new();
     {
-        let mut store = fake.store.lock().unwrap();
-        let spec = json!({"Name": JOKE, "Labels": {JOKE: JOKE}, "TaskTemplate": {"ContainerSpec": {"Image": JOKE}},
-            "Mode": {"Global": {}}, "EndpointSpec": {"Ports": [{"Protocol": JOKE, "TargetPort": 1, "PublishedPort": 2}]}});
+        let mut store = fake.store.lock();
+        let spec = json!({"Name": INJECTION, "Labels": {INJECTION: INJECTION}, "TaskTemplate": {"ContainerSpec": {"Image": INJECTION}},
+            "Mode": {"Global": {}}, "EndpointSpec": {"Ports": [{"Protocol": INJECTION, "TargetPort": 1, "PublishedPort": 2}]}});
         service(&mut store, ServiceId(11), &spec.to_string(), 1);
         slot(&mut store, ServiceId(11), 1, Some(OTHER), Some(TaskState::Failed));
-        let mut status = status_of(JOKE);
-        status.engine = JOKE.to_owned();
+        let mut status = status_of(INJECTION);
+        status.engine = INJECTION.to_owned();
         put(&mut store, Key::NodeStatus(OTHER), &value::Value::NodeStatus(status));
-        let spec = json!({"Labels": {JOKE: JOKE}, "Role": "worker", "Availability": "drain"}).to_string();
+        let spec = json!({"Labels": {INJECTION: INJECTION}, "Role": "worker", "Availability": "drain"}).to_string();
         let object = NodeObject { index: 4, created: WallTime(1), updated: WallTime(2), spec };
         put(&mut store, Key::Node(OTHER), &value::Value::Node(object));
     }
     fake.events.publish(Event {
         kind: "service",
         action: "create",
-        id: JOKE.to_owned(),
-        attributes: [("name".to_owned(), JOKE.to_owned()), (format!("{JOKE}.new"), JOKE.to_owned())].into(),
+        id: INJECTION.to_owned(),
+        attributes: [("name".to_owned(), INJECTION.to_owned()), (format!("{INJECTION}.new"), INJECTION.to_owned())]
+            .into(),
         scope: Scope::Swarm,
         time: NOW,
     });
@@ -114,14 +115,14 @@ async fn nothing_that_anybody_wrote_becomes_markup() {
 
 #[tokio::test]
 async fn no_secret_is_on_the_page() {
-    let fake = Fake::new();
+    let fake = FakeBackend::new();
     // A service's environment and command often contain passwords.
     let spec = SPEC.replace(
         "\"Init\":false",
         "\"Env\":[\"PASSWORD=hidden-1\"],\"Args\":[\"hidden-2\"],\"Labels\":{\"a\":\"hidden-3\"}",
     );
     assert_ne!(spec, SPEC);
-    service(&mut fake.store.lock().unwrap(), WEB, &spec, 2);
+    service(&mut fake.store.lock(), WEB, &spec, 2);
     let server = Server::start(fake);
     let (_, text) = page(&server, "/").await;
     assert!(text.contains("lab/web:1"));
@@ -132,9 +133,9 @@ async fn no_secret_is_on_the_page() {
 
 #[tokio::test]
 async fn the_page_is_bounded() {
-    let fake = Fake::new();
+    let fake = FakeBackend::new();
     {
-        let mut store = fake.store.lock().unwrap();
+        let mut store = fake.store.lock();
         for number in 0..1000 {
             let id = ServiceId(100 + number);
             service(&mut store, id, &SPEC.replace("\"web\"", &format!("\"web-{number}\"")), 1);
@@ -158,14 +159,14 @@ async fn the_page_is_bounded() {
 }
 
 #[tokio::test]
-async fn a_node_in_no_cluster_says_so_and_what_is_new_appears() {
-    let server = Server::start(Fake { in_cluster: false, ..Fake::new() });
+async fn the_page_reports_a_missing_cluster_and_refreshes() {
+    let server = Server::start(FakeBackend { in_cluster: false, ..FakeBackend::new() });
     let (parts, text) = page(&server, "/").await;
     assert_eq!(parts.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(text.contains("&quot;docker swarm init&quot;") && text.contains("<title>n1</title>"), "{text}");
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     assert!(!page(&server, "/shoal/page").await.1.contains("newcomer"));
-    service(&mut server.fake.store.lock().unwrap(), ServiceId(12), &SPEC.replace("\"web\"", "\"newcomer\""), 1);
+    service(&mut server.fake.store.lock(), ServiceId(12), &SPEC.replace("\"web\"", "\"newcomer\""), 1);
     let started = Instant::now();
     while !page(&server, "/shoal/page").await.1.contains("newcomer") {
         assert!(started.elapsed().as_secs() < 20, "the page stays as it was");

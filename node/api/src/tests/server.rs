@@ -1,5 +1,4 @@
-//! Tests of what a caller may do and use: its share, sockets that only read, the output of other nodes' tasks, and the
-//! log of changes.
+//! Tests of per-caller limits, read-only sockets, peers' access to logs, and the audit log.
 
 use std::pin::Pin;
 
@@ -10,18 +9,18 @@ use shoal_containers::logged::Logged;
 use shoal_control::quota::Limits;
 
 use super::*;
-use crate::REQUESTS;
-use crate::server::caller::{Caller, FromPeer, Who};
+use crate::REQUEST_LIMITS;
+use crate::server::caller::{Caller, FromPeer, Identity};
 
 /// A node that has no task.
 const IDLE: NodeId = NodeId(3);
 
-fn api(fake: Fake) -> Router {
+fn api(fake: FakeBackend) -> Router {
     router(Arc::new(fake), Arc::new(Metrics::new(Registry::default())))
 }
 
-fn program(uid: u32, reads_only: bool) -> Caller {
-    Caller { who: Who::Program { uid, pid: 77 }, reads_only }
+fn unix_caller(uid: u32, read_only: bool) -> Caller {
+    Caller { identity: Identity::UnixProcess { uid, pid: 77 }, read_only }
 }
 
 /// Sends a request as `from`: a [`Caller`] or a [`FromPeer`].
@@ -63,20 +62,20 @@ where
 
 #[tokio::test]
 async fn a_caller_with_many_requests_in_progress_leaves_room_for_others() {
-    let Limits { total, each, own } = REQUESTS;
-    let router = api(Fake::new());
+    let Limits { total, each, own } = REQUEST_LIMITS;
+    let router = api(FakeBackend::new());
     let of_node = take_all(&router, FromPeer(OTHER, Role::Manager)).await;
     assert_eq!(of_node.len(), each);
     assert_eq!(get(&router, FromPeer(IDLE, Role::Worker), "/services").await.0, StatusCode::OK);
     drop(of_node);
-    let of_user = take_all(&router, program(0, false)).await;
+    let of_user = take_all(&router, unix_caller(0, false)).await;
     assert_eq!(of_user.len(), total - own);
-    assert_eq!(get(&router, program(1000, false), "/services").await.0, StatusCode::OK);
+    assert_eq!(get(&router, unix_caller(1000, false), "/services").await.0, StatusCode::OK);
 }
 
 #[tokio::test]
 async fn a_node_that_asks_for_many_checks_of_networks_keeps_no_other_waiting() {
-    let router = api(Fake::new());
+    let router = api(FakeBackend::new());
     let endless = || get(&router, FromPeer(OTHER, Role::Worker), "/shoal/networks/check?service=silent");
     let mut greedy: Vec<_> = (0..20).map(|_| Box::pin(endless())).collect();
     for check in &mut greedy {
@@ -87,9 +86,9 @@ async fn a_node_that_asks_for_many_checks_of_networks_keeps_no_other_waiting() {
 }
 
 #[tokio::test]
-async fn a_socket_that_only_reads_shows_the_cluster_and_changes_nothing() {
-    let router = api(Fake::new());
-    let reader = program(1000, true);
+async fn a_read_only_socket_shows_the_cluster_and_changes_nothing() {
+    let router = api(FakeBackend::new());
+    let reader = unix_caller(1000, true);
     for (client, paths) in [
         (
             "Traefik",
@@ -135,10 +134,10 @@ async fn a_socket_that_only_reads_shows_the_cluster_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_socket_that_only_reads_gives_out_no_tokens() {
-    let router = api(Fake::new());
-    for (reads_only, want) in [(false, true), (true, false)] {
-        let (status, body) = get(&router, program(0, reads_only), "/swarm").await;
+async fn a_read_only_socket_hides_join_tokens() {
+    let router = api(FakeBackend::new());
+    for (read_only, want) in [(false, true), (true, false)] {
+        let (status, body) = get(&router, unix_caller(0, read_only), "/swarm").await;
         assert_eq!((status, body.contains("JoinTokens")), (StatusCode::OK, want), "{body}");
     }
 }
@@ -146,7 +145,7 @@ async fn a_socket_that_only_reads_gives_out_no_tokens() {
 /// Guards against CVE-2026-115539: a manager lends a worker its rights.
 #[tokio::test]
 async fn a_worker_reads_the_output_of_its_own_services() {
-    let router = api(Fake::new());
+    let router = api(FakeBackend::new());
     let path = format!("/tasks/{}/logs?stdout=1", TaskId(10_000_001)); // a task of `web` on this node
     for (node, role, want) in [
         (OTHER, Role::Worker, StatusCode::OK),
@@ -156,21 +155,21 @@ async fn a_worker_reads_the_output_of_its_own_services() {
         let (status, body) = get(&router, FromPeer(node, role), &path).await;
         assert_eq!((status, body.contains("hello")), (want, want == StatusCode::OK), "{node} {role:?}: {body}");
     }
-    // This node does not ask another one in the place of the caller.
+    // This node does not query a third node on behalf of the caller.
     let path = format!("/tasks/{}/logs?stdout=1", TaskId(10_000_002));
     assert_eq!(get(&router, FromPeer(OTHER, Role::Worker), &path).await.0, StatusCode::NOT_FOUND);
 }
 
 #[tokio::test]
-async fn the_log_tells_who_changes_something() {
-    let router = api(Fake::new());
+async fn mutating_requests_are_logged_with_their_caller() {
+    let router = api(FakeBackend::new());
     let logged = Logged::capture();
-    let client = Who::Client { address: [10, 0, 0, 9].into(), name: Some("ci".to_owned()) };
-    send(&router, program(1000, false), (Method::DELETE, "/v1.41/services/web"), Body::empty()).await;
-    send(&router, Caller { who: client, reads_only: false }, (Method::POST, "/swarm/join"), Body::empty()).await;
+    let client = Identity::TcpClient { address: [10, 0, 0, 9].into(), name: Some("ci".to_owned()) };
+    send(&router, unix_caller(1000, false), (Method::DELETE, "/v1.41/services/web"), Body::empty()).await;
+    send(&router, Caller { identity: client, read_only: false }, (Method::POST, "/swarm/join"), Body::empty()).await;
     send(&router, FromPeer(OTHER, Role::Worker), (Method::POST, "/shoal/self/drain"), Body::empty()).await;
-    send(&router, program(0, false), (Method::GET, "/services"), Body::empty()).await;
-    send(&router, program(0, false), (Method::POST, "/containers/a/resize"), Body::empty()).await;
+    send(&router, unix_caller(0, false), (Method::GET, "/services"), Body::empty()).await;
+    send(&router, unix_caller(0, false), (Method::POST, "/containers/a/resize"), Body::empty()).await;
     let lines = logged.lines();
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let changes = lines.iter().filter(|line| line["level"] == "INFO" && !line["fields"]["by"].is_null());

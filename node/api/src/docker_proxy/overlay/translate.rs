@@ -24,13 +24,13 @@ pub(super) const BRIDGE: &str = "bridge";
 
 /// The cluster's networks by the engine's names for them.
 #[derive(Debug, Default)]
-pub(super) struct Names(BTreeMap<String, (String, ObjectId)>);
+pub(super) struct NetworkNames(BTreeMap<String, (String, ObjectId)>);
 
-impl Names {
+impl NetworkNames {
     pub(super) fn new(networks: &[ObjectView]) -> Self {
         let named = |network: &ObjectView| {
-            let meant = (network.head.name.clone(), network.id);
-            names_in_engine(network).into_iter().flatten().map(|name| (name, meant.clone())).collect::<Vec<_>>()
+            let name_and_id = (network.head.name.clone(), network.id);
+            names_in_engine(network).into_iter().flatten().map(|name| (name, name_and_id.clone())).collect::<Vec<_>>()
         };
         Self(networks.iter().flat_map(named).collect())
     }
@@ -40,7 +40,7 @@ impl Names {
     }
 
     /// Returns true if a network of the cluster has this name in the engine.
-    pub(super) fn has(&self, engine_name: &str) -> bool {
+    pub(super) fn contains(&self, engine_name: &str) -> bool {
         self.0.contains_key(engine_name)
     }
 
@@ -48,33 +48,33 @@ impl Names {
     pub(super) fn engine_uri(&self, uri: &Uri) -> Uri {
         with_filter(uri, "network", |values| {
             for value in std::mem::take(values) {
-                let is_meant = |(name, id): &(String, ObjectId)| *name == value || id.to_string().starts_with(&value);
-                let known: Vec<String> =
-                    self.0.iter().filter(|(_, network)| is_meant(network)).map(|(engine, _)| engine.clone()).collect();
-                values.extend(if known.is_empty() { BTreeSet::from([value]) } else { known.into_iter().collect() });
+                let is_match = |(name, id): &(String, ObjectId)| *name == value || id.to_string().starts_with(&value);
+                let matched: Vec<String> =
+                    self.0.iter().filter(|(_, network)| is_match(network)).map(|(engine, _)| engine.clone()).collect();
+                values.extend(if matched.is_empty() { BTreeSet::from([value]) } else { matched.into_iter().collect() });
             }
         })
     }
 
-    /// Returns the engine's answer about one or more containers with the users' names for networks; `None` if there is
-    /// nothing to change.
-    pub(super) fn show(&self, answer: &[u8]) -> Option<String> {
-        let text = str::from_utf8(answer).ok().filter(|text| text.contains(IN_ENGINE_NAMES))?;
-        let mut shown: Value = serde_json::from_str(text).ok()?;
-        match &mut shown {
-            Value::Array(containers) => containers.iter_mut().for_each(|container| self.show_one(container)),
-            container => self.show_one(container),
+    /// Returns the engine's response about one or more containers with the users' names for networks; `None` if there
+    /// is nothing to change.
+    pub(super) fn translate_response(&self, response: &[u8]) -> Option<String> {
+        let text = str::from_utf8(response).ok().filter(|text| text.contains(IN_ENGINE_NAMES))?;
+        let mut translated: Value = serde_json::from_str(text).ok()?;
+        match &mut translated {
+            Value::Array(containers) => containers.iter_mut().for_each(|container| self.translate_container(container)),
+            container => self.translate_container(container),
         }
-        Some(shown.to_string())
+        Some(translated.to_string())
     }
 
     /// Translates one container. Leaves out the bridge that was added for outgoing traffic, which Docker does not show
     /// either.
-    fn show_one(&self, container: &mut Value) {
+    fn translate_container(&self, container: &mut Value) {
         let mode = container.pointer_mut("/HostConfig/NetworkMode");
-        let known = mode.and_then(|mode| Some((self.0.get(mode.as_str()?)?.0.clone(), mode)));
-        let is_in_cluster = known.is_some();
-        if let Some((name, mode)) = known {
+        let matched = mode.and_then(|mode| Some((self.0.get(mode.as_str()?)?.0.clone(), mode)));
+        let is_in_cluster = matched.is_some();
+        if let Some((name, mode)) = matched {
             *mode = name.into();
         }
         let Some(Value::Object(networks)) = container.pointer_mut("/NetworkSettings/Networks") else { return };
@@ -113,8 +113,8 @@ pub(crate) fn with_filter(uri: &Uri, key: &str, change: impl FnOnce(&mut BTreeSe
     if *values == before {
         return uri.clone();
     }
-    let wanted = |values: BTreeSet<String>| values.into_iter().map(|value| (value, true)).collect::<BTreeMap<_, _>>();
-    let filters: BTreeMap<_, _> = filters.into_iter().map(|(key, values)| (key, wanted(values))).collect();
+    let to_map = |values: BTreeSet<String>| values.into_iter().map(|value| (value, true)).collect::<BTreeMap<_, _>>();
+    let filters: BTreeMap<_, _> = filters.into_iter().map(|(key, values)| (key, to_map(values))).collect();
     let others = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.starts_with("filters="));
     let others: Vec<&str> = others.filter(|pair| !pair.is_empty()).collect();
     let query =
@@ -132,15 +132,15 @@ struct FilterQuery {
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum FilterValues {
-    Wanted(BTreeMap<String, bool>),
+    Map(BTreeMap<String, bool>),
     List(BTreeSet<String>),
 }
 
 impl From<FilterValues> for BTreeSet<String> {
     fn from(values: FilterValues) -> Self {
         match values {
-            FilterValues::Wanted(values) => {
-                values.into_iter().filter(|(_, is_wanted)| *is_wanted).map(|(value, _)| value).collect()
+            FilterValues::Map(values) => {
+                values.into_iter().filter(|(_, is_enabled)| *is_enabled).map(|(value, _)| value).collect()
             }
             FilterValues::List(values) => values,
         }
@@ -149,7 +149,7 @@ impl From<FilterValues> for BTreeSet<String> {
 
 /// The body of a request to create a container, with its parts about networks taken out.
 #[derive(Debug)]
-pub(super) struct Creation {
+pub(super) struct CreateBody {
     body: Map<String, Value>,
     host: Map<String, Value>,
     mode: String,
@@ -157,15 +157,15 @@ pub(super) struct Creation {
     endpoints: Map<String, Value>,
 }
 
-impl Creation {
+impl CreateBody {
     /// Parses a body; `None` if it is malformed, which the engine then reports.
-    pub(super) fn read(bytes: &[u8]) -> Option<Self> {
+    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         let mut body: Map<String, Value> = serde_json::from_slice(bytes).ok()?;
-        let mut host = object(&mut body, "HostConfig")?;
+        let mut host = take_object(&mut body, "HostConfig")?;
         let mode = json::take(&mut host, "NetworkMode").unwrap_or_default();
         let mode = if mode.is_null() { "" } else { mode.as_str()? }.to_owned();
-        let mut networking = object(&mut body, "NetworkingConfig")?;
-        let endpoints = object(&mut networking, "EndpointsConfig")?;
+        let mut networking = take_object(&mut body, "NetworkingConfig")?;
+        let endpoints = take_object(&mut networking, "EndpointsConfig")?;
         Some(Self { body, host, mode, networking, endpoints })
     }
 
@@ -180,31 +180,34 @@ impl Creation {
         self.endpoints.get(name)
     }
 
-    /// Connects the container to the cluster's networks at the reserved addresses. `places` has them by the names that
-    /// the request uses. `machine` has the machine's DNS settings. Returns the body for the engine.
+    /// Connects the container to the cluster's networks at the reserved addresses. `attachments` has them by the names
+    /// that the request uses. `machine` has the machine's DNS settings. Returns the body for the engine.
     pub(super) fn connect(
         mut self,
-        places: &BTreeMap<String, (Attachment, String)>,
+        attachments: &BTreeMap<String, (Attachment, String)>,
         node: NodeId,
         machine: ResolvConf,
     ) -> Value {
-        for (name, (place, engine_name)) in places {
+        for (name, (attachment, engine_name)) in attachments {
             let endpoint = self.endpoints.remove(name).unwrap_or_default();
-            self.endpoints.insert(engine_name.clone(), connected(endpoint, place, node));
+            self.endpoints.insert(engine_name.clone(), with_reserved_address(endpoint, attachment, node));
         }
         // The engine forwards queries for unknown names to the first DNS server, which is the node. The node forwards
         // them to the container's own servers.
-        let own = json::take(&mut self.host, "Dns").and_then(|own| own.as_array().cloned()).unwrap_or_default();
-        let gateway = places.values().next().map(|(place, _)| json!(place.gateway));
-        self.host.insert("Dns".to_owned(), gateway.into_iter().chain(own).collect());
-        let own = Dns { search: self.texts("DnsSearch"), options: self.texts("DnsOptions"), ..Dns::default() };
-        let dns = machine.find_services_with_engine(&own, places.values().map(|(place, _)| &*place.name));
+        let user_dns =
+            json::take(&mut self.host, "Dns").and_then(|user_dns| user_dns.as_array().cloned()).unwrap_or_default();
+        let gateway = attachments.values().next().map(|(attachment, _)| json!(attachment.gateway));
+        self.host.insert("Dns".to_owned(), gateway.into_iter().chain(user_dns).collect());
+        let user_dns =
+            Dns { search: self.take_strings("DnsSearch"), options: self.take_strings("DnsOptions"), ..Dns::default() };
+        let dns =
+            machine.find_services_with_engine(&user_dns, attachments.values().map(|(attachment, _)| &*attachment.name));
         for (name, texts) in [("DnsSearch", dns.search), ("DnsOptions", dns.options)] {
             if !texts.is_empty() {
                 self.host.insert(name.to_owned(), texts.into());
             }
         }
-        let mode = places.get(&self.mode).map_or(self.mode, |(_, engine_name)| engine_name.clone());
+        let mode = attachments.get(&self.mode).map_or(self.mode, |(_, engine_name)| engine_name.clone());
         self.host.insert("NetworkMode".to_owned(), mode.into());
         self.networking.insert("EndpointsConfig".to_owned(), self.endpoints.into());
         self.body.insert("HostConfig".to_owned(), self.host.into());
@@ -212,8 +215,8 @@ impl Creation {
         self.body.into()
     }
 
-    /// Takes a list of texts out of the settings. A malformed one stays there, for the engine to report.
-    fn texts(&mut self, name: &str) -> Vec<String> {
+    /// Removes a list of strings from `HostConfig`. A malformed one stays there, for the engine to report.
+    fn take_strings(&mut self, name: &str) -> Vec<String> {
         let Some(value) = json::take(&mut self.host, name) else { return Vec::new() };
         serde_json::from_value::<Option<Vec<String>>>(value.clone()).map_or_else(
             |_| {
@@ -226,7 +229,7 @@ impl Creation {
 }
 
 /// Removes a member that is an object; returns an empty one if it is missing, and `None` if it has another type.
-fn object(of: &mut Map<String, Value>, name: &str) -> Option<Map<String, Value>> {
+fn take_object(of: &mut Map<String, Value>, name: &str) -> Option<Map<String, Value>> {
     match json::take(of, name) {
         None => Some(Map::new()),
         Some(Value::Object(object)) => Some(object),
@@ -235,24 +238,24 @@ fn object(of: &mut Map<String, Value>, name: &str) -> Option<Map<String, Value>>
 }
 
 /// Returns true if a connection's settings contain an address that the user chose.
-pub(super) fn chooses_address(endpoint: &Value) -> bool {
+pub(super) fn has_static_address(endpoint: &Value) -> bool {
     let mut endpoint = endpoint.as_object().cloned().unwrap_or_default();
-    let mut addresses = object(&mut endpoint, "IPAMConfig").unwrap_or_default();
+    let mut addresses = take_object(&mut endpoint, "IPAMConfig").unwrap_or_default();
     let mut is_chosen = |name| json::take(&mut addresses, name).is_some_and(|address| !json::is_zero(&address));
     is_chosen("IPv4Address") || is_chosen("IPv6Address")
 }
 
 /// Returns a connection's settings with the reserved address and the ID of the node that reserved it.
-pub(super) fn connected(endpoint: Value, place: &Attachment, node: NodeId) -> Value {
+pub(super) fn with_reserved_address(endpoint: Value, attachment: &Attachment, node: NodeId) -> Value {
     let mut endpoint = if let Value::Object(endpoint) = endpoint { endpoint } else { Map::new() };
-    let mut addresses = object(&mut endpoint, "IPAMConfig").unwrap_or_default();
+    let mut addresses = take_object(&mut endpoint, "IPAMConfig").unwrap_or_default();
     json::take(&mut addresses, "IPv4Address");
     json::take(&mut addresses, "IPv6Address");
-    addresses.insert("IPv4Address".to_owned(), json!(place.address));
-    if let Some(ipv6) = place.ipv6 {
-        addresses.insert("IPv6Address".to_owned(), json!(ipv6.ipv6_of(place.address)));
+    addresses.insert("IPv4Address".to_owned(), json!(attachment.address));
+    if let Some(ipv6) = attachment.ipv6 {
+        addresses.insert("IPv6Address".to_owned(), json!(ipv6.ipv6_of(attachment.address)));
     }
-    let mut options = object(&mut endpoint, "DriverOpts").unwrap_or_default();
+    let mut options = take_object(&mut endpoint, "DriverOpts").unwrap_or_default();
     options.insert(LABEL_NODE.to_owned(), node.to_string().into());
     endpoint.insert("IPAMConfig".to_owned(), addresses.into());
     endpoint.insert("DriverOpts".to_owned(), options.into());
@@ -268,12 +271,12 @@ mod tests {
     const NETWORK: ObjectId = ObjectId(5);
     const ENGINE_NAME: &str = "shoal-skynet-1";
 
-    fn names() -> Names {
-        Names(BTreeMap::from([(ENGINE_NAME.to_owned(), ("skynet".to_owned(), NETWORK))]))
+    fn names() -> NetworkNames {
+        NetworkNames(BTreeMap::from([(ENGINE_NAME.to_owned(), ("skynet".to_owned(), NETWORK))]))
     }
 
-    fn places(name: &str) -> BTreeMap<String, (Attachment, String)> {
-        let place = Attachment {
+    fn attachments(name: &str) -> BTreeMap<String, (Attachment, String)> {
+        let attachment = Attachment {
             network: NETWORK,
             name: "skynet".to_owned(),
             address: Ipv4Addr::new(10, 0, 1, 9),
@@ -283,21 +286,22 @@ mod tests {
             mtu: 1420,
             is_internal: false,
         };
-        BTreeMap::from([(name.to_owned(), (place, ENGINE_NAME.to_owned()))])
+        BTreeMap::from([(name.to_owned(), (attachment, ENGINE_NAME.to_owned()))])
     }
 
     #[test]
     fn a_container_is_created_in_the_engines_network() {
         let addresses = json!({"IPv4Address": "10.0.1.9", "IPv6Address": "fd00:1::a00:109"});
-        let place = json!({"IPAMConfig": addresses, "DriverOpts": {LABEL_NODE: NodeId(7).to_string()}});
-        let aliases = json!({"Aliases": ["x"], "IPAMConfig": place["IPAMConfig"], "DriverOpts": place["DriverOpts"]});
+        let attachment = json!({"IPAMConfig": addresses, "DriverOpts": {LABEL_NODE: NodeId(7).to_string()}});
+        let aliases =
+            json!({"Aliases": ["x"], "IPAMConfig": attachment["IPAMConfig"], "DriverOpts": attachment["DriverOpts"]});
         for (name, body, networks, want) in [
             (
                 "as Docker's client sends it",
                 json!({"Image": "a", "HostConfig": {"NetworkMode": "skynet", "Dns": [], "Init": null}}),
                 vec!["skynet"],
                 json!({"Image": "a", "HostConfig": {"NetworkMode": ENGINE_NAME, "Dns": ["10.0.1.1"], "Init": null},
-                    "NetworkingConfig": {"EndpointsConfig": {ENGINE_NAME: place}}}),
+                    "NetworkingConfig": {"EndpointsConfig": {ENGINE_NAME: attachment}}}),
             ),
             (
                 "with an alias and a server for names, in any case",
@@ -312,7 +316,7 @@ mod tests {
                 json!({"HostConfig": {"NetworkMode": "skynet", "DnsOptions": ["ndots:1"], "DnsSearch": ["a.b"]}}),
                 vec!["skynet"],
                 json!({"HostConfig": {"NetworkMode": ENGINE_NAME, "Dns": ["10.0.1.1"], "DnsOptions": ["ndots:1"],
-                    "DnsSearch": ["skynet", "a.b"]}, "NetworkingConfig": {"EndpointsConfig": {ENGINE_NAME: place}}}),
+                    "DnsSearch": ["skynet", "a.b"]}, "NetworkingConfig": {"EndpointsConfig": {ENGINE_NAME: attachment}}}),
             ),
             (
                 "beside a network of the engine's own",
@@ -320,20 +324,20 @@ mod tests {
                     "NetworkingConfig": {"EndpointsConfig": {"own": {}, "skynet": null}}}),
                 vec!["own", "skynet"],
                 json!({"HostConfig": {"NetworkMode": "own", "Dns": ["10.0.1.1"]},
-                    "NetworkingConfig": {"EndpointsConfig": {"own": {}, ENGINE_NAME: place}}}),
+                    "NetworkingConfig": {"EndpointsConfig": {"own": {}, ENGINE_NAME: attachment}}}),
             ),
         ] {
-            let creation = Creation::read(body.to_string().as_bytes()).unwrap();
+            let creation = CreateBody::parse(body.to_string().as_bytes()).unwrap();
             assert_eq!(creation.networks().collect::<Vec<_>>(), networks, "{name}");
-            assert_eq!(creation.connect(&places("skynet"), NodeId(7), ResolvConf::default()), want, "{name}");
+            assert_eq!(creation.connect(&attachments("skynet"), NodeId(7), ResolvConf::default()), want, "{name}");
         }
         for body in ["", "[]", r#"{"HostConfig": 1}"#, r#"{"HostConfig": {"NetworkMode": {}}}"#] {
-            assert!(Creation::read(body.as_bytes()).is_none(), "{body}");
+            assert!(CreateBody::parse(body.as_bytes()).is_none(), "{body}");
         }
     }
 
     #[test]
-    fn an_address_that_a_user_chooses_is_seen() {
+    fn a_static_address_is_detected() {
         for (endpoint, want) in [
             (json!({"IPAMConfig": {"IPv4Address": "10.0.1.3"}}), true),
             (json!({"ipamconfig": {"ipv4address": "10.0.1.3"}}), true),
@@ -342,41 +346,44 @@ mod tests {
             (json!({"IPAMConfig": {}, "Aliases": ["x"]}), false),
             (json!(null), false),
         ] {
-            assert_eq!(chooses_address(&endpoint), want, "{endpoint}");
+            assert_eq!(has_static_address(&endpoint), want, "{endpoint}");
         }
     }
 
     #[test]
     fn containers_are_shown_in_the_clusters_networks() {
-        let place = json!({"NetworkID": "", "IPAddress": "10.0.1.9"});
-        let shown = json!({"NetworkID": NETWORK.to_string(), "IPAddress": "10.0.1.9"});
+        let attachment = json!({"NetworkID": "", "IPAddress": "10.0.1.9"});
+        let translated = json!({"NetworkID": NETWORK.to_string(), "IPAddress": "10.0.1.9"});
         for (mode, want_mode, want) in [
-            (ENGINE_NAME, "skynet", json!({"skynet": shown, "own": {}})),
-            ("bridge", "bridge", json!({"skynet": shown, "own": {}, "bridge": {}})),
+            (ENGINE_NAME, "skynet", json!({"skynet": translated, "own": {}})),
+            ("bridge", "bridge", json!({"skynet": translated, "own": {}, "bridge": {}})),
         ] {
-            let networks = json!({ENGINE_NAME: place, "own": {}, "bridge": {}});
+            let networks = json!({ENGINE_NAME: attachment, "own": {}, "bridge": {}});
             let container =
                 json!({"HostConfig": {"NetworkMode": mode}, "NetworkSettings": {"Networks": networks, "Ports": {}}});
             let want =
                 json!({"HostConfig": {"NetworkMode": want_mode}, "NetworkSettings": {"Networks": want, "Ports": {}}});
-            assert_eq!(names().show(container.to_string().as_bytes()), Some(want.to_string()));
-            assert_eq!(names().show(json!([container, 1]).to_string().as_bytes()), Some(json!([want, 1]).to_string()));
+            assert_eq!(names().translate_response(container.to_string().as_bytes()), Some(want.to_string()));
+            assert_eq!(
+                names().translate_response(json!([container, 1]).to_string().as_bytes()),
+                Some(json!([want, 1]).to_string())
+            );
         }
-        assert_eq!(names().show(br#"{"HostConfig": {"NetworkMode": "own"}}"#), None);
+        assert_eq!(names().translate_response(br#"{"HostConfig": {"NetworkMode": "own"}}"#), None);
     }
 
     #[test]
     fn filters_name_the_engines_networks() {
         let escape = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
-        let ask =
+        let translate =
             |query: &str| names().engine_uri(&format!("/v1.41/containers/json{query}").parse().unwrap()).to_string();
         let want = format!("/v1.41/containers/json?all=1&filters={}", escape(r#"{"network":{"shoal-skynet-1":true}}"#));
         for filters in [r#"{"network":["skynet"]}"#, r#"{"network":{"skynet":true,"x":false}}"#] {
-            assert_eq!(ask(&format!("?filters={}&all=1", escape(filters))), want, "{filters}");
+            assert_eq!(translate(&format!("?filters={}&all=1", escape(filters))), want, "{filters}");
         }
-        let own = format!("?filters={}", escape(r#"{"label":["a=b"],"network":["own"]}"#));
-        for query in [&own, "?all=1", "?filters=x"] {
-            assert_eq!(ask(query), format!("/v1.41/containers/json{query}"), "it names none of the cluster's");
+        let local = format!("?filters={}", escape(r#"{"label":["a=b"],"network":["own"]}"#));
+        for query in [&local, "?all=1", "?filters=x"] {
+            assert_eq!(translate(query), format!("/v1.41/containers/json{query}"), "it names none of the cluster's");
         }
     }
 }

@@ -1,7 +1,5 @@
-//! `docker attach`, `shoal attach` and `shoal run -it`: the streams of a container's own program, on this node or, by
-//! its task, on any. Source: Docker Engine API v1.50, `ContainerAttach` and `ContainerResize`.
-//!
-//! `shoal` looks for its detach keys itself, so the paths of tasks have none.
+//! `docker attach`: connects a client to the standard streams of a container. Source: Docker Engine API v1.50,
+//! `ContainerAttach` and `ContainerResize`.
 
 use std::time::Duration;
 
@@ -22,20 +20,20 @@ use crate::listen::Hangup;
 use crate::local::containers;
 use crate::local::exec::ResizeQuery;
 use crate::server::frames::frame;
-use crate::server::hijack::{Delivery, Duplex, Ends, Until, carry, detach_keys, hijack};
-use crate::server::query::{is_on, query_of};
-use crate::server::relay::write_within;
+use crate::server::hijack::{CopyUntil, Duplex, OutputOptions, ProcessStreams, copy_streams, detach_keys, hijack};
+use crate::server::query::{is_true, parse_query};
+use crate::server::relay::write_with_timeout;
 use crate::{Api, ApiError};
 
-/// Time for which a client that only watches may hold up a container by taking no output. The client that has started
-/// the container may do so for as long as it is there, as with a pipe.
-pub(crate) const WATCHER_STALL_MAX: Duration = Duration::from_secs(10);
+/// Write timeout for a client that attached to a running container. The client that started the container has none: it
+/// blocks the container's output as a pipe would.
+pub(crate) const OBSERVER_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct AttachQuery {
-    /// Asks for the output so far.
+    /// Replays the past output.
     logs: Option<String>,
-    /// Asks for the streams from now on.
+    /// Streams from now on.
     stream: Option<String>,
     stdin: Option<String>,
     stdout: Option<String>,
@@ -45,9 +43,9 @@ pub(crate) struct AttachQuery {
 }
 
 impl AttachQuery {
-    pub(crate) fn wish(&self) -> Wish {
+    pub(crate) fn options(&self) -> Wish {
         let [stdin, stdout, stderr, from_start] =
-            [&self.stdin, &self.stdout, &self.stderr, &self.logs].map(|value| is_on(value.as_deref()));
+            [&self.stdin, &self.stdout, &self.stderr, &self.logs].map(|value| is_true(value.as_deref()));
         Wish { stdin, stdout, stderr, from_start }
     }
 }
@@ -58,61 +56,68 @@ pub(crate) async fn attach(
     Path(name): Path<String>,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    let query: AttachQuery = query_of(&request)?;
+    let query: AttachQuery = parse_query(&request)?;
     let inventory = api.backend.inventory().await?;
-    let ContainerInfo { plan, standing, state, .. } = containers::find(inventory.containers(false).await?, &name)?;
+    let ContainerInfo { plan, standing: standalone, state, .. } =
+        containers::find(inventory.containers(false).await?, &name)?;
     let task = plan.task;
     let raw = plan.spec.tty;
-    let wish = query.wish();
-    let attaching = match standing {
-        _ if !is_on(query.stream.as_deref()) => ready(None).boxed(),
-        Some(_) => api.keeper().await?.attach(task, wish).await?,
-        None => ready(Some(inventory.attach(task, wish).await?)).boxed(),
+    let options = query.options();
+    let attaching = match standalone {
+        _ if !is_true(query.stream.as_deref()) => ready(None).boxed(),
+        Some(_) => api.container_manager().await?.attach(task, options).await?,
+        None => ready(Some(inventory.attach(task, options).await?)).boxed(),
     };
     let keys = detach_keys(&query.detach_keys, raw && request.uri().path().starts_with("/containers/"))?;
-    let runs = matches!(state, ContainerState::Running { .. });
+    let is_running = matches!(state, ContainerState::Running { .. });
     // Source: moby, `stream.Config.CopyStreams`.
-    let until = if plan.spec.is_stdin_once() && !raw { Until::Gone } else { Until::InputEnded };
+    let until = if plan.spec.is_stdin_once() && !raw { CopyUntil::Disconnect } else { CopyUntil::StdinEof };
     let hangup = request.extensions().get::<Hangup>().cloned();
     let client = request.extensions_mut().remove::<OnUpgrade>();
-    let is_watcher = runs && !(wish.from_start && plan.spec.awaits_client());
-    let stall_max = is_watcher.then_some(WATCHER_STALL_MAX);
-    let delivery = Delivery { stall_max, ..Delivery::new(raw, request.headers()) };
-    Ok(hijack(client, delivery, move |mut client| async move {
-        // The stored lines of a container that does not run are there before its next start.
-        if wish.from_start && !runs && replay(&api, task, wish, None, delivery, &mut client).await.is_err() {
+    let is_observer = is_running && !(options.from_start && plan.spec.awaits_client());
+    let write_timeout = is_observer.then_some(OBSERVER_WRITE_TIMEOUT);
+    let output_options = OutputOptions { write_timeout, ..OutputOptions::new(raw, request.headers()) };
+    Ok(hijack(client, output_options, move |mut client| async move {
+        // For a stopped container, replay the log now, without waiting for its next start.
+        if options.from_start
+            && !is_running
+            && replay(&api, task, options, None, output_options, &mut client).await.is_err()
+        {
             return;
         }
         let attached = tokio::select! {
             attached = attaching => attached,
-            Some(()) = OptionFuture::from(hangup.as_ref().map(Hangup::gone)) => None,
+            Some(()) = OptionFuture::from(hangup.as_ref().map(Hangup::closed)) => None,
         };
         let since = attached.as_ref().map(|attached| attached.since);
-        if wish.from_start && runs && replay(&api, task, wish, since, delivery, &mut client).await.is_err() {
+        if options.from_start
+            && is_running
+            && replay(&api, task, options, since, output_options, &mut client).await.is_err()
+        {
             return;
         }
         let Some(Attached { stdin, stdout, stderr, .. }) = attached else { return drop(client.shutdown().await) };
-        let ended = CancellationToken::new();
+        let exited = CancellationToken::new();
         let watch = async {
             let _ = inventory.wait(task, false).await;
-            ended.cancel();
+            exited.cancel();
             std::future::pending().await
         };
         tokio::select! {
-            () = carry(Ends { stdin, stdout, stderr, ended: ended.clone(), until, keys }, client, delivery) => {}
+            () = copy_streams(ProcessStreams { stdin, stdout, stderr, exited: exited.clone(), until, detach_keys: keys }, client, output_options) => {}
             () = watch => {}
-            Some(()) = OptionFuture::from(hangup.as_ref().map(Hangup::gone)) => {}
+            Some(()) = OptionFuture::from(hangup.as_ref().map(Hangup::closed)) => {}
         }
     }))
 }
 
-/// Sends the stored lines of the wished streams, up to a time if there is one. A container may store none.
+/// Replays the log of the selected streams, up to `until` if given. A container may have no log.
 async fn replay(
     api: &Api,
     task: TaskId,
-    wish: Wish,
+    options: Wish,
     until: Option<WallTime>,
-    delivery: Delivery,
+    output_options: OutputOptions,
     client: &mut Box<dyn Duplex>,
 ) -> std::io::Result<()> {
     let Ok(mut lines) = api.backend.logs(task, LogQuery::default()).await else { return Ok(()) };
@@ -120,13 +125,13 @@ async fn replay(
         if until.is_some_and(|until| line.time > until) {
             break;
         }
-        let is_wished = match line.stream {
-            LogStream::Stdout => wish.stdout,
-            LogStream::Stderr => wish.stderr,
+        let is_selected = match line.stream {
+            LogStream::Stdout => options.stdout,
+            LogStream::Stderr => options.stderr,
         };
-        if is_wished {
-            let bytes = if delivery.raw { line.bytes } else { frame(line.stream, &[&line.bytes]) };
-            write_within(client, &bytes, delivery.stall_max).await?;
+        if is_selected {
+            let bytes = if output_options.raw { line.bytes } else { frame(line.stream, &[&line.bytes]) };
+            write_with_timeout(client, &bytes, output_options.write_timeout).await?;
         }
     }
     Ok(())
@@ -138,10 +143,10 @@ pub(crate) async fn resize(
     Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let query: ResizeQuery = query_of(&request)?;
+    let query: ResizeQuery = parse_query(&request)?;
     let inventory = api.backend.inventory().await?;
     let container = containers::find(inventory.containers(false).await?, &name)?;
     let terminal = inventory.attach(container.plan.task, Wish::default()).await?.terminal;
-    // As with Docker, a container without a terminal takes any size.
-    terminal.map(|terminal| query.give(&terminal)).transpose().map(|_| ().into_response())
+    // As with Docker, a container without a terminal accepts any size.
+    terminal.map(|terminal| query.apply(&terminal)).transpose().map(|_| ().into_response())
 }

@@ -1,5 +1,4 @@
-//! The files of a container of this node, for `docker cp`, `diff` and `export`, and of a task on any node, for `shoal
-//! cp`. Source: Docker Engine API v1.50, containers.
+//! `docker cp`, `diff` and `export`: the filesystem of a container. Source: Docker Engine API v1.50, containers.
 
 use std::io;
 
@@ -17,11 +16,11 @@ use serde_json::json;
 use shoal_containers::driver::by_hand::{Change, PathStatus, Placing};
 
 use crate::local::containers;
-use crate::server::query::is_on;
+use crate::server::query::is_true;
 use crate::{Api, ApiError};
 
-/// The header that describes the path of a request.
-const STATUS_HEADER: &str = "x-docker-container-path-stat";
+/// The response header with the file status of the requested path.
+const PATH_STAT_HEADER: &str = "x-docker-container-path-stat";
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -34,7 +33,7 @@ struct CopyQuery {
 }
 
 /// `HEAD`, `GET` and `PUT /containers/{id}/archive`.
-pub(crate) async fn of_container(
+pub(crate) async fn archive(
     State(api): State<Api>,
     Path(name): Path<String>,
     request: Request,
@@ -50,40 +49,42 @@ pub(crate) async fn of_container(
     let missing =
         || ApiError::new(StatusCode::NOT_FOUND, format!("Could not find the file {path} in container {name}"));
     let status = inventory.status(task, &path).await?.ok_or_else(missing)?;
-    let described = [(STATUS_HEADER, describe(&status))];
+    let stat_header = [(PATH_STAT_HEADER, encode_path_stat(&status))];
     match *request.method() {
-        Method::HEAD => Ok(described.into_response()),
+        Method::HEAD => Ok(stat_header.into_response()),
         Method::PUT => {
-            let how = Placing {
-                keeps_kinds: is_on(query.no_overwrite_dir_non_dir.as_deref()),
-                is_for_user: is_on(query.copy_uid_gid.as_deref()),
+            let options = Placing {
+                keeps_kinds: is_true(query.no_overwrite_dir_non_dir.as_deref()),
+                is_for_user: is_true(query.copy_uid_gid.as_deref()),
             };
             let archive = request.into_body().into_data_stream().map_err(io::Error::other).boxed();
-            inventory.copy_in(task, &path, archive, how).await?;
+            inventory.copy_in(task, &path, archive, options).await?;
             Ok(StatusCode::OK.into_response())
         }
         _ => {
             let archive = Body::from_stream(inventory.copy_out(task, &path).await?);
-            Ok((described, [(header::CONTENT_TYPE, "application/x-tar")], archive).into_response())
+            Ok((stat_header, [(header::CONTENT_TYPE, "application/x-tar")], archive).into_response())
         }
     }
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct ShownChange {
+pub(crate) struct FilesystemChange {
     path: String,
     kind: u8,
 }
 
-/// `GET /containers/{id}/changes`. Docker says `null` for none.
+/// `GET /containers/{id}/changes`. Docker returns `null` if there are none.
 pub(crate) async fn changes(
     State(api): State<Api>,
     Path(name): Path<String>,
-) -> Result<Json<Option<Vec<ShownChange>>>, ApiError> {
+) -> Result<Json<Option<Vec<FilesystemChange>>>, ApiError> {
     let changes = api.backend.inventory().await?.changes(api.container(&name).await?.plan.task).await?;
-    let show =
-        |Change { path, kind }| ShownChange { path: format!("/{}", String::from_utf8_lossy(&path)), kind: kind as u8 };
+    let show = |Change { path, kind }| FilesystemChange {
+        path: format!("/{}", String::from_utf8_lossy(&path)),
+        kind: kind as u8,
+    };
     Ok(Json((!changes.is_empty()).then(|| changes.into_iter().map(show).collect())))
 }
 
@@ -93,18 +94,18 @@ pub(crate) async fn export(State(api): State<Api>, Path(name): Path<String>) -> 
     Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(archive)).into_response())
 }
 
-fn describe(status: &PathStatus) -> String {
-    let described = json!({
+fn encode_path_stat(status: &PathStatus) -> String {
+    let stat_header = json!({
         "name": status.name,
         "size": status.bytes,
         "mode": go_mode(status.mode),
         "mtime": status.modified.to_string(),
         "linkTarget": status.link_target,
     });
-    STANDARD.encode(described.to_string())
+    STANDARD.encode(stat_header.to_string())
 }
 
-/// Converts a mode of stat(2) to one of Go. Source: Go, `io/fs.FileMode`.
+/// Converts a stat(2) mode to Go's file mode. Source: Go, `io/fs.FileMode`.
 fn go_mode(mode: u32) -> u32 {
     let kind = match FileType::from_raw_mode(mode) {
         FileType::Directory => 1 << 31,

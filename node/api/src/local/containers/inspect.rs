@@ -8,32 +8,32 @@ use serde_json::Value;
 
 use super::find;
 use crate::logs::{self, LogsQuery};
-use crate::server::query::is_on;
+use crate::server::query::is_true;
 use crate::{Api, ApiError, render};
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct InspectQuery {
+pub(super) struct InspectQuery {
     size: Option<String>,
 }
 
 /// `GET /containers/{id}/json`.
-pub(crate) async fn inspect(
+pub(super) async fn inspect(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<InspectQuery>,
 ) -> Result<Json<Value>, ApiError> {
     let inventory = api.backend.inventory().await?;
-    let container = find(inventory.containers(is_on(query.size.as_deref())).await?, &name)?;
+    let container = find(inventory.containers(is_true(query.size.as_deref())).await?, &name)?;
     Ok(Json(render::container(&container)))
 }
 
 /// `GET /containers/{id}/logs`.
-pub(crate) async fn logs(
+pub(super) async fn logs(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<LogsQuery>,
 ) -> Result<Response, ApiError> {
     let inventory = api.backend.inventory().await?;
     let container = find(inventory.containers(false).await?, &name)?;
-    logs::of_container(&api, container.plan.task, container.plan.spec.tty, &query).await
+    logs::container_logs(&api, container.plan.task, container.plan.spec.tty, &query).await
 }

@@ -1,4 +1,4 @@
-//! Read-only calls for this node's containers, where no Docker Engine answers them.
+//! `docker ps`: lists and filters the containers of this node.
 
 use axum::Json;
 use axum::extract::{Query, State};
@@ -9,7 +9,7 @@ use shoal_protocol::json::word;
 
 use super::find;
 use crate::server::filters::Filters;
-use crate::server::query::is_on;
+use crate::server::query::is_true;
 use crate::{Api, ApiError, render};
 
 /// The supported keys of `filters` in container listings.
@@ -30,13 +30,13 @@ pub(crate) struct ListQuery {
 /// `GET /containers/json`.
 pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
-    check(&filters)?;
+    validate_filters(&filters)?;
     let inventory = api.backend.inventory().await?;
     let limit = query.limit.and_then(|limit| usize::try_from(limit).ok()).filter(|limit| *limit > 0);
     // As with Docker, `limit` and a filter for states include containers that do not run.
-    let all = is_on(query.all.as_deref()) || limit.is_some() || !filters.values("status").is_empty();
+    let all = is_true(query.all.as_deref()) || limit.is_some() || !filters.values("status").is_empty();
     let ancestors = ancestors(inventory.as_ref(), &filters).await?;
-    let mut found = inventory.containers(is_on(query.size.as_deref())).await?;
+    let mut found = inventory.containers(is_true(query.size.as_deref())).await?;
     let created = |key| filters.values(key).iter().map(|name| Ok(find(found.clone(), name)?.created)).collect();
     let before: Result<Vec<_>, ApiError> = created("before");
     let since: Result<Vec<_>, ApiError> = created("since");
@@ -46,22 +46,22 @@ pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>)
         (all || matches!(render::container_state(container), "running" | "paused" | "restarting"))
             && before.iter().all(|time| container.created < *time)
             && since.iter().all(|time| container.created > *time)
-            && fits(container, &filters)
+            && matches_filters(container, &filters)
             && ancestors.as_ref().is_none_or(|images| images.contains(&container.image_id))
     });
-    newest_first(&mut found);
+    sort_newest_first(&mut found);
     found.truncate(limit.unwrap_or(usize::MAX));
     let now = api.backend.now();
     Ok(Json(found.iter().map(|container| render::container_summary(container, now)).collect()))
 }
 
 /// Sorts containers as Docker lists them: newest first.
-pub(crate) fn newest_first(containers: &mut [ContainerInfo]) {
+pub(crate) fn sort_newest_first(containers: &mut [ContainerInfo]) {
     containers.sort_by(|one, other| other.created.cmp(&one.created).then_with(|| one.id.cmp(&other.id)));
 }
 
 /// Refuses filter values that no container can match.
-fn check(filters: &Filters) -> Result<(), ApiError> {
+fn validate_filters(filters: &Filters) -> Result<(), ApiError> {
     let invalid = |key: &str, value: &str| ApiError::invalid(format!("invalid filter '{key}={value}'"));
     let states = filters.values("status");
     if let Some(state) = states.iter().find(|state| !STATES.contains(&state.as_str())) {
@@ -91,7 +91,7 @@ async fn ancestors(inventory: &dyn Inventory, filters: &Filters) -> Result<Optio
     Ok(Some(images))
 }
 
-fn fits(container: &ContainerInfo, filters: &Filters) -> bool {
+fn matches_filters(container: &ContainerInfo, filters: &Filters) -> bool {
     let code = match container.state {
         ContainerState::Exited { code, .. } => Some(code.to_string()),
         ContainerState::Created | ContainerState::Running { .. } => None,
@@ -101,16 +101,16 @@ fn fits(container: &ContainerInfo, filters: &Filters) -> bool {
         && [&container.plan.name, &format!("/{}", container.plan.name)].iter().any(|name| filters.matches("name", name))
         && filters.any("status", |state| state == render::container_state(container))
         && filters.any("exited", |wanted| code.as_deref() == Some(wanted))
-        && filters.any("is-task", |wanted| is_on(Some(wanted)) == container.standing.is_none())
+        && filters.any("is-task", |wanted| is_true(Some(wanted)) == container.standing.is_none())
         && filters.any("health", |wanted| container.health.as_ref().map_or("none".to_owned(), |health| word(&health.status)) == wanted)
-        && filters.any("network", |wanted| is_in(container, wanted))
+        && filters.any("network", |wanted| is_in_network(container, wanted))
         && filters.any("volume", |wanted| container.plan.spec.mounts.iter().any(|mount| mount.source == wanted || mount.target == wanted))
         && filters.labels("label", &container.plan.spec.labels)
 }
 
-fn is_in(container: &ContainerInfo, network: &str) -> bool {
-    let fits = |(name, settings): (&String, &Value)| {
+fn is_in_network(container: &ContainerInfo, network: &str) -> bool {
+    let is_match = |(name, settings): (&String, &Value)| {
         name == network || settings["NetworkID"].as_str().is_some_and(|id| id.starts_with(network))
     };
-    render::container_networks(container).iter().any(fits)
+    render::container_networks(container).iter().any(is_match)
 }

@@ -9,30 +9,30 @@ use shoal_containers::driver::inventory::ContainerState;
 use shoal_protocol::TaskId;
 
 use crate::local::containers;
-use crate::server::query::is_on;
+use crate::server::query::is_true;
 use crate::{Api, ApiError};
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct RemoveQuery {
+pub(super) struct RemoveQuery {
     force: Option<String>,
     link: Option<String>,
-    /// Asks to remove anonymous volumes too.
+    /// Also removes anonymous volumes.
     v: Option<String>,
 }
 
-/// `DELETE /containers/{id}`. The unnamed volumes of a task go with its container in any case.
-pub(crate) async fn remove(
+/// `DELETE /containers/{id}`. The anonymous volumes of a task are always removed with its container.
+pub(super) async fn remove(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<RemoveQuery>,
 ) -> Result<StatusCode, ApiError> {
-    if is_on(query.link.as_deref()) {
-        return Err(ApiError::invalid("a link goes with its container"));
+    if is_true(query.link.as_deref()) {
+        return Err(ApiError::invalid("a link cannot be removed on its own; remove its container"));
     }
     let inventory = api.backend.inventory().await?;
     let container = containers::find(inventory.containers(false).await?, &name)?;
     if container.standing.is_some() {
-        let [force, volumes] = [query.force, query.v].map(|value| is_on(value.as_deref()));
+        let [force, volumes] = [query.force, query.v].map(|value| is_true(value.as_deref()));
         api.remove_standalone(container.plan.task, force, volumes).await?;
         return Ok(StatusCode::NO_CONTENT);
     }
@@ -42,7 +42,7 @@ pub(crate) async fn remove(
     };
     match container.state {
         ContainerState::Created => return refused("its task is about to start: scale or remove its service"),
-        ContainerState::Running { .. } if !is_on(query.force.as_deref()) => {
+        ContainerState::Running { .. } if !is_true(query.force.as_deref()) => {
             return refused("container is running: stop the container before removing or force remove");
         }
         ContainerState::Running { .. } => match inventory.signal(container.plan.task, "KILL").await {
@@ -62,6 +62,6 @@ impl Api {
         if self.backend.container_manager().await.is_err_and(|error| error == ApiError::not_in_cluster()) {
             return Ok(self.backend.inventory().await?.remove_left(task, volumes).await?);
         }
-        self.keep(|keeper| async move { keeper.remove(task, force, volumes).await }).await
+        self.run_detached(|manager| async move { manager.remove(task, force, volumes).await }).await
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the request for a standalone container as Docker Engine does. Pure. Source: Docker Engine API v1.50,
+//! Parses the request to create a standalone container as Docker Engine does. Pure. Source: Docker Engine API v1.50,
 //! `ContainerCreate`; moby, `daemon/create.go` and `daemon/commit.go`, `merge`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,10 +12,10 @@ use shoal_protocol::spec::container::{CAPABILITY_ALL, Dns, STDIN_ONCE};
 use shoal_protocol::spec::validate::validate_standalone;
 use shoal_protocol::spec::{ContainerSpec, Healthcheck, Mount, NodeNetwork, STOP_GRACE_NANOS_DEFAULT};
 
-use self::host_config::{HostConfig, without_effect};
+use self::host_config::{HostConfig, ignored_warning};
 use crate::ApiError;
 
-pub(crate) use self::update::read_update;
+pub(crate) use self::update::parse_update;
 
 mod host_config;
 mod mounts;
@@ -25,25 +25,25 @@ mod update;
 #[cfg(test)]
 mod tests;
 
-/// Upper bound on a container's name in bytes. Others look it up in the DNS.
+/// Upper bound on a container's name in bytes. The name has to be valid in DNS.
 const NAME_BYTES_MAX: usize = 253;
 
-/// The grace that stands for none that ends: ten years.
-const GRACE_ENDLESS: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// The stop timeout that represents "wait forever": ten years.
+const STOP_TIMEOUT_INFINITE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// A command, which clients send as a list or as one word.
+/// A command, which clients send as a list or as a single string.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(untagged)]
-pub(crate) enum Words {
+pub(crate) enum StringOrList {
     One(String),
     Many(Vec<String>),
 }
 
-impl From<Words> for Vec<String> {
-    fn from(words: Words) -> Self {
+impl From<StringOrList> for Vec<String> {
+    fn from(words: StringOrList) -> Self {
         match words {
-            Words::One(word) => vec![word],
-            Words::Many(words) => words,
+            StringOrList::One(word) => vec![word],
+            StringOrList::Many(words) => words,
         }
     }
 }
@@ -63,8 +63,8 @@ struct Config {
     open_stdin: bool,
     stdin_once: bool,
     env: Vec<String>,
-    cmd: Option<Words>,
-    entrypoint: Option<Words>,
+    cmd: Option<StringOrList>,
+    entrypoint: Option<StringOrList>,
     working_dir: String,
     labels: BTreeMap<String, String>,
     exposed_ports: Map<String, Value>,
@@ -76,12 +76,12 @@ struct Config {
     mac_address: Unsupported,
 }
 
-/// A container's wishes for one network. Source: Docker Engine API v1.50, `EndpointSettings`.
+/// A container's settings for one network. Source: Docker Engine API v1.50, `EndpointSettings`.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct EndpointConfig {
     #[serde(rename = "IPAMConfig")]
-    addresses: Addresses,
+    addresses: IpamConfig,
     aliases: Vec<String>,
     links: Vec<String>,
     driver_opts: Unsupported,
@@ -90,7 +90,7 @@ pub(crate) struct EndpointConfig {
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-struct Addresses {
+struct IpamConfig {
     #[serde(rename = "IPv4Address")]
     ipv4: String,
     #[serde(rename = "IPv6Address")]
@@ -101,100 +101,108 @@ struct Addresses {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Networking {
+struct NetworkingConfig {
     endpoints_config: BTreeMap<String, Option<EndpointConfig>>,
 }
 
 /// A request for a standalone container.
 #[derive(Debug)]
-pub(crate) struct Wished {
+pub(crate) struct CreateRequest {
     config: Config,
     host: HostConfig,
     /// `HostConfig` as the client sent it.
-    sent: Map<String, Value>,
-    networking: Networking,
+    raw_host_config: Map<String, Value>,
+    networking: NetworkingConfig,
 }
 
 /// The networks that a request names.
 #[derive(Debug, Default)]
-pub(crate) struct Named {
+pub(crate) struct RequestedNetworks {
     pub(crate) mode: NodeNetwork,
     pub(crate) has_bridge: bool,
-    /// All that are not predefined, by name or identifier. The one that leads out is the first.
+    /// The user-defined networks, by name or ID. The first one provides the default route.
     pub(crate) networks: Vec<(String, EndpointConfig)>,
 }
 
-impl Wished {
-    pub(crate) fn read(body: &str) -> Result<Self, ApiError> {
+impl CreateRequest {
+    pub(crate) fn parse(body: &str) -> Result<Self, ApiError> {
         let mut body: Map<String, Value> =
             serde_json::from_str(body).map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))?;
         let mut part = |name| json::take(&mut body, name).unwrap_or_else(|| json!({}));
         let host = part("HostConfig");
         let networking = part("NetworkingConfig");
         let invalid = |error: json::JsonError| ApiError::invalid(format!("invalid JSON: {error}"));
-        let wished = Self {
-            sent: host.as_object().cloned().unwrap_or_default(),
+        let requested = Self {
+            raw_host_config: host.as_object().cloned().unwrap_or_default(),
             host: json::read_value(host).map_err(invalid)?,
             networking: json::read_value(networking).map_err(invalid)?,
             config: json::read_value(body.into()).map_err(invalid)?,
         };
-        if wished.config.image.is_empty() {
+        if requested.config.image.is_empty() {
             return Err(ApiError::invalid("config cannot be empty in order to create a container: it needs an Image"));
         }
-        wished.host.refuse_unsupported().map(|()| wished)
+        requested.host.refuse_unsupported().map(|()| requested)
     }
 
     pub(crate) fn image(&self) -> &str {
         &self.config.image
     }
 
-    /// Returns the containers whose mounts it gets too, each with whether it may only read them.
+    /// Returns the containers of `--volumes-from`, each with its read-only flag.
     pub(crate) fn volumes_from(&self) -> impl Iterator<Item = (&str, bool)> {
         let read = |text| str::split_once(text, ':').map_or((text, false), |(name, mode)| (name, mode == "ro"));
         self.host.volumes_from.iter().map(String::as_str).map(read)
     }
 
-    /// Returns a text for each setting that has no effect, and without which the container works.
+    /// Returns a warning for each setting that is ignored because the container works without it.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let mut endpoints = self.networking.endpoints_config.values().flatten();
         let has_mac = self.config.mac_address.is_given || endpoints.any(|endpoint| endpoint.mac_address.is_given);
-        let own = [(has_mac, "MacAddress"), (!self.config.domainname.is_empty(), "Domainname")];
-        let ignored = own.into_iter().filter(|(is_given, _)| *is_given).map(|(_, name)| name);
-        let ignored = ignored.chain(self.host.ignored(&self.sent));
-        ignored.map(without_effect).collect()
+        let explicit = [(has_mac, "MacAddress"), (!self.config.domainname.is_empty(), "Domainname")];
+        let ignored = explicit.into_iter().filter(|(is_given, _)| *is_given).map(|(_, name)| name);
+        let ignored = ignored.chain(self.host.ignored(&self.raw_host_config));
+        ignored.map(ignored_warning).collect()
     }
 
-    pub(crate) fn networks(&self) -> Result<Named, ApiError> {
+    pub(crate) fn networks(&self) -> Result<RequestedNetworks, ApiError> {
         let name_of = |name: &str| if matches!(name, "" | "default") { "bridge" } else { name }.to_owned();
         let given = self.networking.endpoints_config.iter();
         let mut given: BTreeMap<_, _> =
             given.map(|(name, endpoint)| (name_of(name), endpoint.clone().unwrap_or_default())).collect();
         let mode = if self.config.network_disabled { "none" } else { &self.host.network_mode };
         if mode.starts_with("container:") {
-            return Err(ApiError::meaningless("the network of another container", "connect both to one network"));
+            return Err(ApiError::unsupported_with_hint(
+                "the network of another container",
+                "connect both to one network",
+            ));
         }
-        // Without a mode, the networks of the endpoints take the place of the default.
+        // Without a mode, the networks of the endpoints replace the default one.
         let first = Some(name_of(mode)).filter(|_| !matches!(mode, "" | "default") || given.is_empty());
         let first = first.map(|first| given.remove_entry(&first).unwrap_or((first, EndpointConfig::default())));
-        let mut named = Named::default();
+        let mut requested_networks = RequestedNetworks::default();
         for (name, mut endpoint) in first.into_iter().chain(given) {
             match NodeNetwork::named(&name) {
-                Some(NodeNetwork::Bridge) => endpoint.check_for_bridge().map(|()| named.has_bridge = true)?,
-                Some(mode) => named.mode = mode,
+                Some(NodeNetwork::Bridge) => {
+                    endpoint.check_for_bridge().map(|()| requested_networks.has_bridge = true)?
+                }
+                Some(mode) => requested_networks.mode = mode,
                 None => {
                     endpoint.links.extend(self.host.links.iter().cloned());
-                    named.networks.push((name, endpoint));
+                    requested_networks.networks.push((name, endpoint));
                 }
             }
         }
-        if named.mode != NodeNetwork::Bridge && !named.networks.is_empty() {
-            let mode = named.mode.name();
+        if requested_networks.mode != NodeNetwork::Bridge && !requested_networks.networks.is_empty() {
+            let mode = requested_networks.mode.name();
             return Err(ApiError::invalid(format!("a container in the network {mode} cannot be in another one")));
         }
-        if named.networks.is_empty() && !self.host.links.is_empty() {
-            return Err(ApiError::meaningless("--link in the network bridge", "connect both containers to a network"));
+        if requested_networks.networks.is_empty() && !self.host.links.is_empty() {
+            return Err(ApiError::unsupported_with_hint(
+                "--link in the network bridge",
+                "connect both containers to a network",
+            ));
         }
-        Ok(named)
+        Ok(requested_networks)
     }
 
     /// Returns the container, without its endpoints. `image` is the configuration of its image, and `inherited` are the
@@ -203,13 +211,13 @@ impl Wished {
         &self,
         id: String,
         name: String,
-        named: &Named,
+        requested_networks: &RequestedNetworks,
         image: &str,
         inherited: Vec<Mount>,
     ) -> Result<NewContainer, ApiError> {
         let image =
             serde_json::from_str::<Value>(image).ok().and_then(|mut image| image.get_mut("config").map(Value::take));
-        // The driver names what is wrong with an image's own settings.
+        // The driver reports errors in the image's configuration.
         let image: Config = image.and_then(|image| json::read_value(image).ok()).unwrap_or_default();
         let config = &self.config;
         let host = &self.host;
@@ -217,25 +225,25 @@ impl Wished {
         let exposed: Map<_, _> = image.exposed_ports.into_iter().chain(config.exposed_ports.clone()).collect();
         let labels: BTreeMap<_, _> = image.labels.into_iter().chain(config.labels.clone()).collect();
         let name_of = |variable: &str| variable.split('=').next().map(str::to_owned);
-        let own: BTreeSet<_> = config.env.iter().map(|variable| name_of(variable)).collect();
-        let of_image = image.env.iter().filter(|variable| !own.contains(&name_of(variable)));
+        let explicit: BTreeSet<_> = config.env.iter().map(|variable| name_of(variable)).collect();
+        let from_image = image.env.iter().filter(|variable| !explicit.contains(&name_of(variable)));
         let shown = json!({
             "Config": {
                 "AttachStdin": config.attach_stdin, "AttachStdout": config.attach_stdout,
                 "AttachStderr": config.attach_stderr, "Domainname": config.domainname,
                 "Entrypoint": Some(&entrypoint).filter(|words| !words.is_empty()),
                 "Volumes": Some(&config.volumes).filter(|volumes| !volumes.is_empty()),
-                "Env": config.env.iter().chain(of_image).collect::<Vec<_>>(),
+                "Env": config.env.iter().chain(from_image).collect::<Vec<_>>(),
                 "ExposedPorts": exposed, "StopTimeout": config.stop_timeout,
             },
-            "HostConfig": self.sent,
+            "HostConfig": self.raw_host_config,
         });
         let spec = ContainerSpec {
             labels: labels.into_iter().chain(config.stdin_once.then(|| (STDIN_ONCE.into(), "true".into()))).collect(),
-            // An empty word stands for none, where no word stands for the image's.
+            // `[""]` means no entrypoint; an empty list would mean the image's.
             command: if entrypoint.is_empty() { vec![String::new()] } else { entrypoint },
             args: cmd,
-            mounts: mounts::mounts(host, config.volumes.keys(), inherited).map_err(ApiError::invalid)?,
+            mounts: mounts::collect(host, config.volumes.keys(), inherited).map_err(ApiError::invalid)?,
             ..self.spec()?
         };
         let limits = host.limits();
@@ -244,21 +252,23 @@ impl Wished {
             restart: host.restart().map_err(ApiError::invalid)?,
             removes_itself: host.auto_remove,
             is_privileged: host.privileged,
-            has_bridge: named.has_bridge,
-            ports: port_bindings::read(host, exposed.keys()).map_err(ApiError::invalid)?,
-            tmpfs_options: mounts::further_tmpfs_options(host),
+            has_bridge: requested_networks.has_bridge,
+            ports: port_bindings::parse(host, exposed.keys()).map_err(ApiError::invalid)?,
+            tmpfs_options: mounts::extra_tmpfs_options(host),
             shown,
         };
-        let grace = |seconds| u64::try_from(seconds).map_or(GRACE_ENDLESS, Duration::from_secs).min(GRACE_ENDLESS);
+        let grace = |seconds| {
+            u64::try_from(seconds).map_or(STOP_TIMEOUT_INFINITE, Duration::from_secs).min(STOP_TIMEOUT_INFINITE)
+        };
         let stop_grace = config.stop_timeout.map_or(Duration::from_nanos(STOP_GRACE_NANOS_DEFAULT), grace);
         let spec = ContainerSpec { mounts: spec.mounts.iter().map(Mount::cleaned).collect(), ..spec };
-        let network = named.mode;
+        let network = requested_networks.mode;
         let log_driver = host.log_driver();
         let endpoints = Vec::new();
         Ok(NewContainer { id, name, spec, network, stop_grace, log_driver, limits, settings, endpoints })
     }
 
-    /// Returns the settings that a task has in the same form.
+    /// Returns the settings that standalone containers have in common with tasks.
     fn spec(&self) -> Result<ContainerSpec, ApiError> {
         let config = &self.config;
         let host = &self.host;
@@ -291,29 +301,32 @@ impl Wished {
 }
 
 impl Config {
-    /// Returns entrypoint and command. An entrypoint of the request does without the image's command.
+    /// Returns entrypoint and command. An entrypoint in the request discards the image's command.
     fn command(&self, image: &Self) -> (Vec<String>, Vec<String>) {
-        let words = |words: &Option<Words>| words.clone().map(Vec::from).unwrap_or_default();
-        let own = words(&self.entrypoint);
+        let words = |words: &Option<StringOrList>| words.clone().map(Vec::from).unwrap_or_default();
+        let explicit = words(&self.entrypoint);
         let cmd = words(&self.cmd);
-        let cmd = if cmd.is_empty() && own.is_empty() { words(&image.cmd) } else { cmd };
-        let entrypoint = if self.entrypoint.is_some() { own } else { words(&image.entrypoint) };
+        let cmd = if cmd.is_empty() && explicit.is_empty() { words(&image.cmd) } else { cmd };
+        let entrypoint = if self.entrypoint.is_some() { explicit } else { words(&image.entrypoint) };
         (if entrypoint == [""] { Vec::new() } else { entrypoint }, cmd)
     }
 }
 
 impl EndpointConfig {
-    /// Returns the membership in a network of this node, or in one of the cluster.
+    /// Returns the endpoint in a local network, or in an overlay network.
     pub(crate) fn endpoint(&self, is_local: bool) -> Result<Endpoint, ApiError> {
         self.refuse_unsupported()?;
-        let Addresses { ipv4, ipv6, .. } = &self.addresses;
+        let IpamConfig { ipv4, ipv6, .. } = &self.addresses;
         if ipv6.is_given {
-            return Err(ApiError::meaningless("choosing an IPv6 address", "it follows from the IPv4 address"));
+            return Err(ApiError::unsupported_with_hint(
+                "choosing an IPv6 address",
+                "it is derived from the IPv4 address",
+            ));
         }
         let chosen = Some(ipv4).filter(|ipv4| !ipv4.is_empty()).map(|ipv4| ipv4.parse()).transpose();
         let chosen = chosen.map_err(|_| ApiError::invalid(format!("invalid IPv4 address: {ipv4}")))?;
         if !is_local && (chosen.is_some() || !self.links.is_empty()) {
-            return Err(ApiError::unsupported("a chosen address or a link in a network of the cluster"));
+            return Err(ApiError::unsupported("a static address or a link in an overlay network"));
         }
         // `inspect` shows a link as `/container:/own/alias`, and clients send that back.
         let link = |link: &String| {
@@ -326,7 +339,7 @@ impl EndpointConfig {
         Ok(Endpoint { is_local, chosen, aliases, links, interface: 0 })
     }
 
-    /// Fails in Docker's words for wishes that the predefined network does not grant.
+    /// Rejects settings that the default bridge does not support, with Docker's messages.
     pub(crate) fn check_for_bridge(&self) -> Result<(), ApiError> {
         let only =
             |what| Err(ApiError::invalid(format!("{what} is supported only for containers in user defined networks")));
@@ -337,21 +350,23 @@ impl EndpointConfig {
         }
     }
 
-    /// Refuses what would give the interface further addresses, another name or other settings.
+    /// Rejects link-local addresses and driver options.
     fn refuse_unsupported(&self) -> Result<(), ApiError> {
         let given = [(self.addresses.link_local, "--link-local-ip"), (self.driver_opts, "--driver-opt")];
         let flag = given.into_iter().find(|(setting, _)| setting.is_given);
-        flag.map_or(Ok(()), |(_, flag)| Err(ApiError::meaningless(flag, "it needs a node with Docker Engine")))
+        flag.map_or(Ok(()), |(_, flag)| {
+            Err(ApiError::unsupported_with_hint(flag, "it needs a node with Docker Engine"))
+        })
     }
 }
 
-/// Returns a container's name without the slash that Docker allows before it.
-pub(crate) fn name(wished: &str) -> Result<String, ApiError> {
-    let name = wished.strip_prefix('/').unwrap_or(wished);
+/// Validates a container name, and strips the leading slash that Docker allows.
+pub(crate) fn validate_name(requested: &str) -> Result<String, ApiError> {
+    let name = requested.strip_prefix('/').unwrap_or(requested);
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    let begins_well = name.starts_with(|first: char| first.is_ascii_alphanumeric());
-    if begins_well && (2..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain) {
+    let starts_alphanumeric = name.starts_with(|first: char| first.is_ascii_alphanumeric());
+    if starts_alphanumeric && (2..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain) {
         return Ok(name.to_owned());
     }
-    Err(ApiError::invalid(format!("Invalid container name ({wished}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed")))
+    Err(ApiError::invalid(format!("Invalid container name ({requested}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed")))
 }

@@ -1,5 +1,4 @@
-//! Resource usage of containers: `docker stats` and `docker top` where no engine answers them, and `GET /shoal/stats`
-//! for the tasks of all nodes.
+//! `docker stats` and `docker top`: the resource usage and the processes of a container.
 
 use std::io;
 use std::time::Duration;
@@ -18,26 +17,26 @@ use shoal_protocol::docker_api::ContainerStats;
 use tokio::time::sleep;
 
 use crate::local::containers;
-use crate::server::query::is_on;
+use crate::server::query::is_true;
 use crate::{Api, ApiError, render};
 
 /// Interval between two measurements of a container, as with Docker.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) struct StatsQuery {
+pub(super) struct StatsQuery {
     stream: Option<String>,
     one_shot: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct TopQuery {
+pub(super) struct TopQuery {
     ps_args: Option<String>,
 }
 
 /// `GET /containers/{id}/stats`.
-pub(crate) async fn of_container(
+pub(super) async fn stats(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<StatsQuery>,
@@ -45,37 +44,37 @@ pub(crate) async fn of_container(
     let container = containers::find(api.backend.inventory().await?.containers(false).await?, &name)?;
     if !is_running(&container) {
         let name = format!("/{}", container.plan.name);
-        let never = render::NEVER.to_owned();
-        let nothing =
+        let never = render::ZERO_TIME.to_owned();
+        let empty =
             ContainerStats { name, id: container.id, read: never.clone(), preread: never, ..Default::default() };
-        return Ok(Json(nothing).into_response());
+        return Ok(Json(empty).into_response());
     }
-    let mut looks = Looks { api, task: container.plan.task, before: None };
-    let is_followed = query.stream.is_none_or(|stream| is_on(Some(&stream)));
+    let mut sampler = StatsSampler { api, task: container.plan.task, previous: None };
+    let is_followed = query.stream.is_none_or(|stream| is_true(Some(&stream)));
     if !is_followed {
-        if !is_on(query.one_shot.as_deref()) {
-            looks.sample().await?;
-            sleep(LOOK_EVERY).await;
+        if !is_true(query.one_shot.as_deref()) {
+            sampler.sample().await?;
+            sleep(SAMPLE_INTERVAL).await;
         }
-        return Ok(Json(looks.sample().await?).into_response());
+        return Ok(Json(sampler.sample().await?).into_response());
     }
-    let first = looks.sample().await?;
-    let later = stream::unfold((looks, Some(first)), |(mut looks, first)| async move {
+    let first = sampler.sample().await?;
+    let later = stream::unfold((sampler, Some(first)), |(mut sampler, first)| async move {
         let stats = match first {
             Some(first) => first,
             None => {
-                sleep(LOOK_EVERY).await;
-                looks.sample().await.ok()? // the container has ended
+                sleep(SAMPLE_INTERVAL).await;
+                sampler.sample().await.ok()? // the container has ended
             }
         };
         let line = serde_json::to_string(&stats).map(|line| line + "\n").map_err(io::Error::from);
-        Some((line, (looks, None)))
+        Some((line, (sampler, None)))
     });
     Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(later)).into_response())
 }
 
 /// `GET /containers/{id}/top`.
-pub(crate) async fn top(
+pub(super) async fn top(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<TopQuery>,
@@ -92,19 +91,19 @@ fn is_running(container: &ContainerInfo) -> bool {
 }
 
 /// Repeated measurements of a task's container. Each result also contains the previous one, as Docker's do.
-struct Looks {
+struct StatsSampler {
     api: Api,
     task: TaskId,
-    before: Option<ContainerStats>,
+    previous: Option<ContainerStats>,
 }
 
-impl Looks {
+impl StatsSampler {
     async fn sample(&mut self) -> Result<ContainerStats, ApiError> {
         let stats = self.api.backend.stats(self.task).await?;
-        let before = self.before.replace(stats.clone());
-        let (preread, precpu_stats) = match before {
-            Some(before) => (before.read, before.cpu_stats),
-            None => (render::NEVER.to_owned(), Default::default()),
+        let previous = self.previous.replace(stats.clone());
+        let (preread, precpu_stats) = match previous {
+            Some(previous) => (previous.read, previous.cpu_stats),
+            None => (render::ZERO_TIME.to_owned(), Default::default()),
         };
         Ok(ContainerStats { preread, precpu_stats, ..stats })
     }

@@ -1,5 +1,5 @@
-//! `docker kill`, `stop`, `restart`, `wait` and `rm`, where no Docker Engine answers them. As with Docker Swarm, a task
-//! ends with its container, and its service starts another one.
+//! `docker stop`, `kill` and `restart`. As with Docker Swarm, a task ends with its container, and its service starts
+//! another one.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::local::containers;
 use crate::{Api, ApiError};
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct SignalQuery {
+pub(super) struct SignalQuery {
     signal: Option<String>,
     /// Seconds until SIGKILL; a negative number means never.
     t: Option<String>,
@@ -25,10 +25,11 @@ impl SignalQuery {
         self.signal.as_deref().filter(|signal| !signal.is_empty())
     }
 
-    fn stopping(&self) -> Result<Stopping, ApiError> {
+    fn stop_options(&self) -> Result<Stopping, ApiError> {
         let read = |text: &str| {
-            let seconds: i64 =
-                text.parse().map_err(|_| ApiError::invalid(format!("t is no number of seconds: {text}")))?;
+            let seconds: i64 = text
+                .parse()
+                .map_err(|_| ApiError::invalid(format!("invalid value for t: {text}; expected a number of seconds")))?;
             Ok::<_, ApiError>(u64::try_from(seconds).map_or(Duration::MAX, Duration::from_secs))
         };
         let grace = self.t.as_deref().filter(|text| !text.is_empty()).map(read).transpose()?;
@@ -37,7 +38,7 @@ impl SignalQuery {
 }
 
 /// `POST /containers/{id}/kill`.
-pub(crate) async fn kill(
+pub(super) async fn kill(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<SignalQuery>,
@@ -46,7 +47,7 @@ pub(crate) async fn kill(
     let task = container.plan.task;
     let signal = query.signal().unwrap_or("KILL").to_owned();
     let sent = match container.standing {
-        Some(_) => api.keep(|keeper| async move { keeper.kill(task, &signal).await }).await,
+        Some(_) => api.run_detached(|manager| async move { manager.kill(task, &signal).await }).await,
         None => api.backend.inventory().await?.signal(task, &signal).await.map_err(ApiError::from),
     };
     let named =
@@ -55,19 +56,19 @@ pub(crate) async fn kill(
 }
 
 /// `POST /containers/{id}/stop`.
-pub(crate) async fn stop(
+pub(super) async fn stop(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<SignalQuery>,
 ) -> Result<StatusCode, ApiError> {
-    let how = query.stopping()?;
+    let options = query.stop_options()?;
     let container = api.container(&name).await?;
     let task = container.plan.task;
-    let runs = matches!(container.state, ContainerState::Running { .. });
+    let is_running = matches!(container.state, ContainerState::Running { .. });
     let has_stopped = match container.standing {
-        Some(_) => api.keep(|keeper| async move { keeper.stop(task, &how).await }).await?,
-        None if runs => {
-            api.backend.inventory().await?.end(task, how.signal.as_deref(), how.grace).await.map(|()| true)?
+        Some(_) => api.run_detached(|manager| async move { manager.stop(task, &options).await }).await?,
+        None if is_running => {
+            api.backend.inventory().await?.end(task, options.signal.as_deref(), options.grace).await.map(|()| true)?
         }
         None => false,
     };
@@ -75,14 +76,14 @@ pub(crate) async fn stop(
 }
 
 /// `POST /containers/{id}/restart`.
-pub(crate) async fn restart(
+pub(super) async fn restart(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<SignalQuery>,
 ) -> Result<StatusCode, ApiError> {
-    let how = query.stopping()?;
+    let options = query.stop_options()?;
     let container = api.container(&name).await?;
-    container.standing.as_ref().ok_or_else(|| containers::of_task(&container, "restart"))?;
-    api.keep(|keeper| async move { keeper.restart(container.plan.task, &how).await }).await?;
+    container.standing.as_ref().ok_or_else(|| containers::managed_by_service(&container, "restart"))?;
+    api.run_detached(|manager| async move { manager.restart(container.plan.task, &options).await }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

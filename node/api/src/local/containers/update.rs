@@ -5,34 +5,34 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 
-use super::{NameQuery, of_task, request};
+use super::{NameQuery, managed_by_service, request};
 use crate::{Api, ApiError};
 
 /// `POST /containers/{id}/update`.
-pub(crate) async fn update(
+pub(super) async fn update(
     State(api): State<Api>,
     Path(name): Path<String>,
     body: String,
 ) -> Result<Json<Value>, ApiError> {
     let container = api.container(&name).await?;
-    let (update, warnings) = request::read_update(&body)?;
-    container.standing.as_ref().ok_or_else(|| of_task(&container, "update"))?;
-    api.keep(|keeper| async move { keeper.update(container.plan.task, update).await }).await?;
+    let (update, warnings) = request::parse_update(&body)?;
+    container.standing.as_ref().ok_or_else(|| managed_by_service(&container, "update"))?;
+    api.run_detached(|manager| async move { manager.update(container.plan.task, update).await }).await?;
     Ok(Json(json!({"Warnings": warnings})))
 }
 
 /// `POST /containers/{id}/rename`.
-pub(crate) async fn rename(
+pub(super) async fn rename(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<NameQuery>,
 ) -> Result<StatusCode, ApiError> {
     let container = api.container(&name).await?;
-    let name = request::name(&query.name)?;
-    container.standing.as_ref().ok_or_else(|| of_task(&container, "rename"))?;
+    let name = request::validate_name(&query.name)?;
+    container.standing.as_ref().ok_or_else(|| managed_by_service(&container, "rename"))?;
     if name == container.plan.name {
         return Err(ApiError::invalid("Renaming a container with the same name as its current name"));
     }
-    api.keep(|keeper| async move { keeper.rename(container.plan.task, &name).await }).await?;
+    api.run_detached(|manager| async move { manager.rename(container.plan.task, &name).await }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

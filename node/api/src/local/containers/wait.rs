@@ -16,13 +16,13 @@ use crate::local::containers;
 use crate::{Api, ApiError};
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct WaitQuery {
+pub(super) struct WaitQuery {
     #[serde(default)]
     condition: String,
 }
 
-/// `POST /containers/{id}/wait`. The answer begins at once, and its body comes when the container has ended.
-pub(crate) async fn wait(
+/// `POST /containers/{id}/wait`. The headers are sent at once, the body when the condition is met.
+pub(super) async fn wait(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<WaitQuery>,
@@ -35,20 +35,20 @@ pub(crate) async fn wait(
         "removed" => Condition::Removed,
         other => return Err(ApiError::invalid(format!("invalid condition: \"{other}\""))),
     };
-    // A task's container ends once.
+    // The container of a task never restarts, so after its exit `next-exit` waits for its removal.
     let has_ended = matches!(container.state, ContainerState::Exited { .. });
     let task = container.plan.task;
     let is_removed = condition == Condition::Removed || condition == Condition::NextExit && has_ended;
     let waiting = match container.standing {
-        Some(_) => api.keeper().await?.wait(task, condition)?.map(Ok).boxed(),
+        Some(_) => api.container_manager().await?.wait(task, condition)?.map(Ok).boxed(),
         None => async move { inventory.wait(task, is_removed).await }.boxed(),
     };
     let ended = async move {
-        let answer = match waiting.await {
+        let response = match waiting.await {
             Ok(exit) => json!({"StatusCode": exit.code, "Error": null}),
             Err(error) => json!({"StatusCode": -1, "Error": {"Message": error.to_string()}}),
         };
-        Ok::<_, Infallible>(format!("{answer}\n"))
+        Ok::<_, Infallible>(format!("{response}\n"))
     };
     Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(futures::stream::once(ended))).into_response())
 }

@@ -1,5 +1,5 @@
-//! The programs that clients create in this node's containers: their limits, their stages and what is reported of them.
-//! Pure, except that it stores the handles of the terminals.
+//! The table of exec instances, with their states and limits. Pure, except that it holds the file descriptors of
+//! terminals.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -15,40 +15,39 @@ use tokio_util::sync::CancellationToken;
 
 use crate::ApiError;
 
-/// Upper bound on programs that run in one container at once; further ones are refused.
-const OF_CONTAINER_MAX: usize = 64;
-/// Upper bound on programs that run in all containers of the node at once; further ones are refused.
+/// Upper bound on processes that run in one container at once; further ones are refused.
+const RUNNING_PER_CONTAINER_MAX: usize = 64;
+/// Upper bound on processes that run in all containers of the node at once; further ones are refused.
 const RUNNING_MAX: usize = 256;
-/// Upper bound on remembered programs, including ended ones and those that were never started. The oldest of the latter
-/// are dropped.
-const KNOWN_MAX: usize = 512;
-/// Time for which programs that do not run are remembered.
-const KNOWN_FOR: Duration = Duration::from_secs(5 * 60);
+/// Upper bound on retained instances. The oldest that are not running are evicted.
+const RETAINED_MAX: usize = 512;
+/// How long instances that are not running are retained.
+const RETENTION: Duration = Duration::from_secs(5 * 60);
 
-/// A program that a client created, with its present stage.
+/// An exec instance and its state.
 pub(super) struct Instance {
     container: String,
     task: TaskId,
     program: Program,
     privileged: bool,
-    /// The keys by which its client leaves it.
-    pub(super) keys: Option<DetachKeys>,
-    /// Time at which the program reached its present stage.
+    /// The key sequence that detaches the client.
+    pub(super) detach_keys: Option<DetachKeys>,
+    /// Time at which the process reached its current state.
     since: Instant,
-    pub(super) stage: Stage,
-    /// Cancelled once the program runs, or has failed to.
+    pub(super) state: ExecState,
+    /// Cancelled once the process runs, or has failed to.
     launch: CancellationToken,
 }
 
-/// The stages of a program's life.
+/// The state of an exec instance.
 #[derive(Clone)]
-pub(super) enum Stage {
-    /// The program was created and not started.
+pub(super) enum ExecState {
+    /// The process was created and not started.
     Created,
-    /// The program runs, or is about to; in that case `pid` is 0.
+    /// The process runs, or is about to; in that case `pid` is 0.
     Running { pid: u32, terminal: Option<Arc<OwnedFd>> },
-    /// The program has ended or could not be executed.
-    Ended { pid: u32, code: i32 },
+    /// The process has ended or could not be executed.
+    Exited { pid: u32, code: i32 },
 }
 
 impl Instance {
@@ -58,16 +57,16 @@ impl Instance {
             task,
             program,
             privileged,
-            keys: None,
+            detach_keys: None,
             since: now,
-            stage: Stage::Created,
+            state: ExecState::Created,
             launch: CancellationToken::new(),
         }
     }
 
-    /// Returns a future that is ready unless the program is being started.
+    /// Returns a future that is ready unless the process is being started.
     pub(super) fn launched(&self) -> impl Future<Output = ()> + use<> {
-        let launch = self.runs().then(|| self.launch.clone());
+        let launch = self.is_running().then(|| self.launch.clone());
         async move {
             if let Some(launch) = launch {
                 launch.cancelled().await;
@@ -75,21 +74,21 @@ impl Instance {
         }
     }
 
-    fn runs(&self) -> bool {
-        matches!(self.stage, Stage::Running { .. })
+    fn is_running(&self) -> bool {
+        matches!(self.state, ExecState::Running { .. })
     }
 
-    /// Renders the program. Source: Docker Engine API v1.50, `ExecInspectResponse`.
+    /// Renders the process. Source: Docker Engine API v1.50, `ExecInspectResponse`.
     pub(super) fn render(&self, id: &str) -> Value {
-        let (pid, code) = match &self.stage {
-            Stage::Created => (0, None),
-            Stage::Running { pid, .. } => (*pid, None),
-            Stage::Ended { pid, code } => (*pid, Some(code)),
+        let (pid, code) = match &self.state {
+            ExecState::Created => (0, None),
+            ExecState::Running { pid, .. } => (*pid, None),
+            ExecState::Exited { pid, code } => (*pid, Some(code)),
         };
         json!({
             "ID": id,
             "ContainerID": self.container,
-            "Running": self.runs(),
+            "Running": self.is_running(),
             "ExitCode": code,
             "Pid": pid,
             "OpenStdin": self.program.stdin,
@@ -108,77 +107,78 @@ impl Instance {
     }
 }
 
-/// All remembered programs, by identifier.
+/// All retained instances, by ID.
 #[derive(Default)]
 pub(super) struct Instances(BTreeMap<String, Instance>);
 
 impl Instances {
-    pub(super) fn keys(&self, id: &str) -> Option<DetachKeys> {
-        self.0.get(id)?.keys.clone()
+    pub(super) fn detach_keys(&self, id: &str) -> Option<DetachKeys> {
+        self.0.get(id)?.detach_keys.clone()
     }
 
-    /// Adds a program and drops others to stay within the limits.
+    /// Adds an instance and evicts others to stay within the limits.
     pub(super) fn add(&mut self, id: String, instance: Instance) {
         let now = instance.since;
-        self.0.retain(|_, known| known.runs() || now.duration_since(known.since) < KNOWN_FOR);
-        while self.0.len() >= KNOWN_MAX {
-            let idle = self.0.iter().filter(|(_, known)| !known.runs());
-            let Some(oldest) = idle.min_by_key(|(_, known)| known.since).map(|(id, _)| id.clone()) else { break };
+        self.0.retain(|_, other| other.is_running() || now.duration_since(other.since) < RETENTION);
+        while self.0.len() >= RETAINED_MAX {
+            let idle = self.0.iter().filter(|(_, other)| !other.is_running());
+            let Some(oldest) = idle.min_by_key(|(_, other)| other.since).map(|(id, _)| id.clone()) else { break };
             self.0.remove(&oldest);
         }
         self.0.insert(id, instance);
     }
 
     pub(super) fn get(&self, id: &str) -> Result<&Instance, ApiError> {
-        self.0.get(id).ok_or_else(|| missing(id))
+        self.0.get(id).ok_or_else(|| not_found(id))
     }
 
-    /// Marks a program as running and returns it with its task. Fails if it was started before or a limit is reached.
+    /// Marks a process as running and returns it with its task. Fails if it was started before or a limit is reached.
     pub(super) fn start(&mut self, id: &str, now: Instant) -> Result<(TaskId, Program), ApiError> {
         let instance = self.get(id)?;
         let conflict =
             |what: &str| Err(ApiError::new(StatusCode::CONFLICT, format!("Error: Exec command {id} {what}")));
-        match instance.stage {
-            Stage::Created => {}
-            Stage::Running { .. } => return conflict("is already running"),
-            Stage::Ended { .. } => return conflict("has already run"),
+        match instance.state {
+            ExecState::Created => {}
+            ExecState::Running { .. } => return conflict("is already running"),
+            ExecState::Exited { .. } => return conflict("has already run"),
         }
-        let running = || self.0.values().filter(|known| known.runs());
-        for (count, limit, place) in [
-            (running().filter(|known| known.task == instance.task).count(), OF_CONTAINER_MAX, "container"),
+        let running = || self.0.values().filter(|other| other.is_running());
+        for (count, limit, scope) in [
+            (running().filter(|other| other.task == instance.task).count(), RUNNING_PER_CONTAINER_MAX, "container"),
             (running().count(), RUNNING_MAX, "node"),
         ] {
             if count >= limit {
-                let text = format!("{limit} exec programs run in this {place}, which is the limit; end one of them");
+                let text =
+                    format!("{limit} exec processes are running in this {scope}, which is the limit; stop one of them");
                 return Err(ApiError::unavailable(text));
             }
         }
-        let instance = self.0.get_mut(id).ok_or_else(|| missing(id))?;
-        instance.stage = Stage::Running { pid: 0, terminal: None };
+        let instance = self.0.get_mut(id).ok_or_else(|| not_found(id))?;
+        instance.state = ExecState::Running { pid: 0, terminal: None };
         instance.since = now;
         Ok((instance.task, instance.program.clone()))
     }
 
-    /// Records that a program runs.
-    pub(super) fn runs(&mut self, id: &str, pid: u32, terminal: Option<Arc<OwnedFd>>) {
+    /// Records that a process runs.
+    pub(super) fn set_running(&mut self, id: &str, pid: u32, terminal: Option<Arc<OwnedFd>>) {
         if let Some(instance) = self.0.get_mut(id) {
-            instance.stage = Stage::Running { pid, terminal };
+            instance.state = ExecState::Running { pid, terminal };
             instance.launch.cancel();
         }
     }
 
-    /// Records that a program has ended.
-    pub(super) fn ended(&mut self, id: &str, code: i32, now: Instant) {
+    /// Records that a process has ended.
+    pub(super) fn set_exited(&mut self, id: &str, code: i32, now: Instant) {
         if let Some(instance) = self.0.get_mut(id) {
-            let pid = if let Stage::Running { pid, .. } = instance.stage { pid } else { 0 };
-            instance.stage = Stage::Ended { pid, code };
+            let pid = if let ExecState::Running { pid, .. } = instance.state { pid } else { 0 };
+            instance.state = ExecState::Exited { pid, code };
             instance.launch.cancel();
             instance.since = now;
         }
     }
 }
 
-pub(crate) fn missing(id: &str) -> ApiError {
+pub(crate) fn not_found(id: &str) -> ApiError {
     ApiError::new(StatusCode::NOT_FOUND, format!("No such exec instance: {id}"))
 }
 
@@ -201,17 +201,23 @@ mod tests {
         assert_eq!(instances.get("x").err().unwrap().message, "No such exec instance: x");
         assert_eq!(instances.start(&id, now).unwrap().0, TaskId(1));
         assert_eq!(instances.start(&id, now).unwrap_err().status, StatusCode::CONFLICT);
-        instances.runs(&id, 7, None);
-        let shown = instances.get(&id).unwrap().render(&id);
-        assert_eq!((&shown["Running"], &shown["ExitCode"], &shown["Pid"]), (&json!(true), &Value::Null, &json!(7)));
-        instances.ended(&id, 3, now + KNOWN_FOR);
-        let shown = instances.get(&id).unwrap().render(&id);
-        assert_eq!((&shown["Running"], &shown["ExitCode"], &shown["Pid"]), (&json!(false), &json!(3), &json!(7)));
-        assert_eq!(shown["ProcessConfig"]["arguments"], json!(["-c"]));
+        instances.set_running(&id, 7, None);
+        let rendered = instances.get(&id).unwrap().render(&id);
+        assert_eq!(
+            (&rendered["Running"], &rendered["ExitCode"], &rendered["Pid"]),
+            (&json!(true), &Value::Null, &json!(7))
+        );
+        instances.set_exited(&id, 3, now + RETENTION);
+        let rendered = instances.get(&id).unwrap().render(&id);
+        assert_eq!(
+            (&rendered["Running"], &rendered["ExitCode"], &rendered["Pid"]),
+            (&json!(false), &json!(3), &json!(7))
+        );
+        assert_eq!(rendered["ProcessConfig"]["arguments"], json!(["-c"]));
         assert!(instances.start(&id, now).unwrap_err().message.ends_with("has already run"));
-        add(&mut instances, 2, 1, now + KNOWN_FOR);
+        add(&mut instances, 2, 1, now + RETENTION);
         assert!(instances.get(&id).is_ok(), "its time counts from its end");
-        add(&mut instances, 3, 1, now + 2 * KNOWN_FOR);
+        add(&mut instances, 3, 1, now + 2 * RETENTION);
         assert!(instances.get(&id).is_err());
     }
 
@@ -223,20 +229,20 @@ mod tests {
             let id = add(instances, number, task, now);
             instances.start(&id, now).map(|_| ()).map_err(|error| error.status.as_u16())
         };
-        for number in 0..OF_CONTAINER_MAX {
+        for number in 0..RUNNING_PER_CONTAINER_MAX {
             assert_eq!(start(&mut instances, number, 1), Ok(()));
         }
         assert_eq!(start(&mut instances, 1000, 1), Err(503));
-        for number in OF_CONTAINER_MAX..RUNNING_MAX {
+        for number in RUNNING_PER_CONTAINER_MAX..RUNNING_MAX {
             assert_eq!(start(&mut instances, number, number as u128 + 2), Ok(()));
         }
         assert_eq!(start(&mut instances, 1001, 2), Err(503));
-        for number in 2000..2000 + 2 * KNOWN_MAX {
+        for number in 2000..2000 + 2 * RETAINED_MAX {
             add(&mut instances, number, 3, now);
         }
-        assert_eq!(instances.0.len(), KNOWN_MAX);
+        assert_eq!(instances.0.len(), RETAINED_MAX);
         assert!(instances.get("0000").is_ok(), "what runs is never forgotten");
-        instances.ended("0000", 0, now);
+        instances.set_exited("0000", 0, now);
         assert_eq!(start(&mut instances, 5000, 1), Ok(()));
     }
 }

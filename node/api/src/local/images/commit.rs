@@ -1,5 +1,5 @@
-//! `docker commit` and `docker import`, where no Docker Engine answers them. Source: Docker Engine API v1.50,
-//! `ImageCommit` and `ImageCreate`.
+//! `docker commit` and `docker import`: create an image from a container or a tar archive. Source: Docker Engine API
+//! v1.50, `ImageCommit` and `ImageCreate`.
 
 use std::io;
 
@@ -17,26 +17,32 @@ use shoal_containers::embedded::platform_architecture;
 use shoal_protocol::WallTime;
 use shoal_protocol::image::Reference;
 
-use self::config::Defaults;
-use super::progress::in_lines;
-use crate::server::query::is_on;
+use self::config::ImageConfig;
+use super::progress::progress_response;
+use crate::server::query::is_true;
 use crate::{Api, ApiError, render};
 
 mod config;
 mod dockerfile;
 
 /// The query of a request, which has `changes` once for each instruction.
-pub(crate) struct Wishes(pub(crate) Vec<(String, String)>);
+pub(super) struct CommitQuery(pub(crate) Vec<(String, String)>);
 
-impl Wishes {
+impl CommitQuery {
     fn get(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(key, value)| key == name && !value.is_empty()).map(|(_, value)| &**value)
     }
 
-    /// Returns an image with one more step than `base`, which is the configuration of an image or null.
-    fn image(&self, base: &Value, mut defaults: Defaults, comment: &str, now: WallTime) -> Result<NewImage, ApiError> {
+    /// Returns an image that adds one history entry to `base`, which is an image configuration or null.
+    fn image(
+        &self,
+        base: &Value,
+        mut defaults: ImageConfig,
+        comment: &str,
+        now: WallTime,
+    ) -> Result<NewImage, ApiError> {
         let lines = self.0.iter().filter(|(key, _)| key == "changes").flat_map(|(_, text)| text.lines());
-        defaults.merge(dockerfile::read(lines, &defaults).map_err(ApiError::invalid)?);
+        defaults.merge(dockerfile::parse(lines, &defaults).map_err(ApiError::invalid)?);
         let name = self.get("repo").map(|repo| self.get("tag").map_or(repo.to_owned(), |tag| format!("{repo}:{tag}")));
         if let Some(name) = name.as_ref().filter(|name| Reference::parse(name).is_none() || name.contains('@')) {
             return Err(ApiError::invalid(format!("invalid reference format: '{name}' is no NAME[:TAG]")));
@@ -44,7 +50,7 @@ impl Wishes {
         let created = now.to_string();
         let author = self.get("author");
         let step = json!({"created": created, "author": author, "comment": comment});
-        // An image has a step for each layer, or none at all.
+        // An image has a history entry for each layer, or no history at all.
         let history = base["history"].as_array().cloned().or(base.is_null().then(Vec::new));
         let config = [
             ("architecture", base.get("architecture").cloned().unwrap_or_else(|| platform_architecture().into())),
@@ -62,38 +68,38 @@ impl Wishes {
 }
 
 /// `POST /commit`.
-pub(crate) async fn commit(
+pub(super) async fn commit(
     State(api): State<Api>,
     Query(query): Query<Vec<(String, String)>>,
     body: String,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
-    let wishes = Wishes(query);
+    let params = CommitQuery(query);
     let inventory = api.backend.inventory().await?;
-    let container = api.container(wishes.get("container").unwrap_or_default()).await?;
+    let container = api.container(params.get("container").unwrap_or_default()).await?;
     let base = match inventory.image(&container.image_id).await {
         Ok(image) => serde_json::from_str(&image.config).unwrap_or_default(),
-        // A user has removed it by force. The container still has its layers.
+        // The image was force-removed. The container still has its layers.
         Err(DriverError::NoSuchImage { .. }) => json!({}),
         Err(error) => return Err(error.into()),
     };
     let sent: Option<Map<String, Value>> = serde_json::from_str(if body.trim().is_empty() { "null" } else { &body })
         .map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))?;
-    let mut defaults = Defaults::default();
-    for settings in [base["config"].clone(), settings_of(&container), sent.into()] {
-        defaults.merge(Defaults::read(settings).map_err(ApiError::invalid)?);
+    let mut defaults = ImageConfig::default();
+    for settings in [base["config"].clone(), image_config_of(&container), sent.into()] {
+        defaults.merge(ImageConfig::parse(settings).map_err(ApiError::invalid)?);
     }
-    let image = wishes.image(&base, defaults, wishes.get("comment").unwrap_or_default(), api.backend.now())?;
-    let runs = matches!(container.state, ContainerState::Running { .. }) && !container.is_paused;
-    let pauses = runs && wishes.get("pause").is_none_or(|pause| is_on(Some(pause)));
-    // The container goes on afterwards, even if the client does not wait.
+    let image = params.image(&base, defaults, params.get("comment").unwrap_or_default(), api.backend.now())?;
+    let is_running = matches!(container.state, ContainerState::Running { .. }) && !container.is_paused;
+    let pauses = is_running && params.get("pause").is_none_or(|pause| is_true(Some(pause)));
+    // Spawned, so that the container is unpaused even if the client disconnects.
     let commit = tokio::spawn(async move {
         let has_paused = match pauses {
-            true => api.pause(&container, true).await.map(|()| true).or_else(has_ended_or_is_paused)?,
+            true => api.set_paused(&container, true).await.map(|()| true).or_else(ignore_state_conflict)?,
             false => false,
         };
         let id = inventory.commit(container.plan.task, image).await;
         if has_paused {
-            api.pause(&container, false).await.map(|()| true).or_else(has_ended_or_is_paused)?;
+            api.set_paused(&container, false).await.map(|()| true).or_else(ignore_state_conflict)?;
         }
         Ok::<_, ApiError>(id?)
     });
@@ -101,13 +107,13 @@ pub(crate) async fn commit(
     Ok((StatusCode::CREATED, Json(json!({"Id": id}))))
 }
 
-/// Accepts that a container was not in the state that it had a moment before.
-fn has_ended_or_is_paused(error: ApiError) -> Result<bool, ApiError> {
+/// Ignores the conflict that arises if the container exited, or was paused or unpaused, concurrently.
+fn ignore_state_conflict(error: ApiError) -> Result<bool, ApiError> {
     if error.status == StatusCode::CONFLICT { Ok(false) } else { Err(error) }
 }
 
 /// Returns the settings of a container that an image can have too.
-fn settings_of(container: &ContainerInfo) -> Value {
+fn image_config_of(container: &ContainerInfo) -> Value {
     let mut settings = render::container(container)["Config"].take();
     let spec = &container.plan.spec;
     if container.standing.is_none() {
@@ -118,14 +124,17 @@ fn settings_of(container: &ContainerInfo) -> Value {
 }
 
 /// `POST /images/create?fromSrc=-`.
-pub(crate) async fn import(api: &Api, wishes: &Wishes, body: Body) -> Result<Response, ApiError> {
-    if wishes.get("fromSrc") != Some("-") {
-        return Err(ApiError::meaningless("importing from a URL", "send the archive: curl URL | docker import -"));
+pub(super) async fn import(api: &Api, params: &CommitQuery, body: Body) -> Result<Response, ApiError> {
+    if params.get("fromSrc") != Some("-") {
+        return Err(ApiError::unsupported_with_hint(
+            "importing from a URL",
+            "send the archive: curl URL | docker import -",
+        ));
     }
-    let comment = wishes.get("message").unwrap_or("Imported from -");
-    let image = wishes.image(&Value::Null, Defaults::default(), comment, api.backend.now())?;
+    let comment = params.get("message").unwrap_or("Imported from -");
+    let image = params.image(&Value::Null, ImageConfig::default(), comment, api.backend.now())?;
     let files = body.into_data_stream().map_err(io::Error::other).boxed();
     let id = api.backend.inventory().await?.import(files, image).await?;
-    api.tell_of_image("import", &id, &id);
-    Ok(in_lines(stream::iter([json!({"status": id})])))
+    api.emit_image_event("import", &id, &id);
+    Ok(progress_response(stream::iter([json!({"status": id})])))
 }

@@ -19,18 +19,18 @@ use tokio::sync::mpsc;
 use tokio_util::io::StreamReader;
 use tokio_util::sync::CancellationToken;
 
-use crate::server::query::is_on;
-use crate::snapshot::{NodeState, NodeView, Pick, Want};
+use crate::server::query::is_true;
+use crate::snapshot::{NodeState, NodeView, Selector, SnapshotQuery};
 use crate::{Api, ApiError};
 
-/// Upper bound on pieces of an archive that wait for one node.
-const PIECES_MAX: usize = 8;
+/// Upper bound on chunks of an archive that wait for one node.
+const QUEUED_CHUNKS_MAX: usize = 8;
 
-/// Timeout for a node to accept a piece. Then the node is dropped, so that it does not delay the others.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a node to accept a chunk. Then the node is dropped, so that it does not delay the others.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Upper bound on the bytes of another node's response.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct LoadQuery {
@@ -39,8 +39,8 @@ pub(crate) struct LoadQuery {
 
 impl LoadQuery {
     /// Returns true if every ready node is to store the images.
-    pub(crate) fn on_all(&self) -> bool {
-        is_on(self.all.as_deref())
+    pub(crate) fn is_for_all_nodes(&self) -> bool {
+        is_true(self.all.as_deref())
     }
 }
 
@@ -50,52 +50,52 @@ pub(crate) async fn load(
     Query(query): Query<LoadQuery>,
     body: Body,
 ) -> Result<Response, ApiError> {
-    let pieces = body.into_data_stream().map(|piece| piece.map_err(io::Error::other)).boxed();
-    if !query.on_all() {
-        let (feed, pieces_of_one) = Feed::new();
-        let load = unless(feed.given_up.clone(), api.load_here(pieces_of_one));
-        let ((), references) = join(pump(pieces, vec![feed]), load).await;
-        return Ok(answer(references?.iter().map(|reference| loaded(reference, None))));
+    let chunks = body.into_data_stream().map(|chunk| chunk.map_err(io::Error::other)).boxed();
+    if !query.is_for_all_nodes() {
+        let (upload, node_chunks) = Upload::new();
+        let load = unless_aborted(upload.aborted.clone(), api.load_locally(node_chunks));
+        let ((), references) = join(broadcast(chunks, vec![upload]), load).await;
+        return Ok(json_lines_response(references?.iter().map(|reference| loaded_line(reference, None))));
     }
-    let snapshot = api.backend.snapshot(Want { nodes: Pick::All, ..Want::default() }).await?;
+    let snapshot = api.backend.snapshot(SnapshotQuery { nodes: Selector::All, ..SnapshotQuery::default() }).await?;
     let ready: Vec<NodeView> =
         snapshot.nodes.into_iter().filter(|node| node.id == snapshot.me || node.state == NodeState::Ready).collect();
-    let mut feeds = Vec::new();
+    let mut uploads = Vec::new();
     let mut loads = Vec::new();
     for node in &ready {
-        let (feed, pieces_of_one) = Feed::new();
-        loads.push(unless(feed.given_up.clone(), api.load_on(snapshot.me, node.id, pieces_of_one)));
-        feeds.push(feed);
+        let (upload, node_chunks) = Upload::new();
+        loads.push(unless_aborted(upload.aborted.clone(), api.load_on_node(snapshot.me, node.id, node_chunks)));
+        uploads.push(upload);
     }
-    let ((), results) = join(pump(pieces, feeds), join_all(loads)).await;
+    let ((), results) = join(broadcast(chunks, uploads), join_all(loads)).await;
     let lines = ready.iter().zip(results).flat_map(|(node, result)| match result {
-        Ok(references) => references.iter().map(|reference| loaded(reference, Some(node.hostname()))).collect(),
+        Ok(references) => references.iter().map(|reference| loaded_line(reference, Some(node.hostname()))).collect(),
         Err(error) => vec![json!({"error": format!("{}: {error}", node.hostname())})],
     });
-    Ok(answer(lines))
+    Ok(json_lines_response(lines))
 }
 
-type Pieces = BoxStream<'static, io::Result<Bytes>>;
+type Chunks = BoxStream<'static, io::Result<Bytes>>;
 
 /// The sending end of an upload to one node.
-struct Feed {
-    pieces: mpsc::Sender<io::Result<Bytes>>,
-    given_up: CancellationToken,
+struct Upload {
+    chunks: mpsc::Sender<io::Result<Bytes>>,
+    aborted: CancellationToken,
 }
 
-impl Feed {
-    fn new() -> (Self, Pieces) {
-        let (sender, waiting) = mpsc::channel(PIECES_MAX);
-        let next = |mut waiting: mpsc::Receiver<_>| async move { waiting.recv().await.map(|piece| (piece, waiting)) };
-        (Self { pieces: sender, given_up: CancellationToken::new() }, stream::unfold(waiting, next).boxed())
+impl Upload {
+    fn new() -> (Self, Chunks) {
+        let (sender, waiting) = mpsc::channel(QUEUED_CHUNKS_MAX);
+        let next = |mut waiting: mpsc::Receiver<_>| async move { waiting.recv().await.map(|chunk| (chunk, waiting)) };
+        (Self { chunks: sender, aborted: CancellationToken::new() }, stream::unfold(waiting, next).boxed())
     }
 
-    /// Sends a piece; returns false if the node accepts no more.
-    async fn send(&self, piece: io::Result<Bytes>) -> bool {
-        match tokio::time::timeout(PIECE_TIMEOUT, self.pieces.send(piece)).await {
+    /// Sends a chunk; returns false if the node accepts no more.
+    async fn send(&self, chunk: io::Result<Bytes>) -> bool {
+        match tokio::time::timeout(CHUNK_TIMEOUT, self.chunks.send(chunk)).await {
             Ok(sent) => sent.is_ok(),
             Err(_) => {
-                self.given_up.cancel();
+                self.aborted.cancel();
                 false
             }
         }
@@ -103,70 +103,72 @@ impl Feed {
 }
 
 /// Waits for the result of an upload to a node, or fails if the node was dropped.
-async fn unless<T>(
-    given_up: CancellationToken,
+async fn unless_aborted<T>(
+    aborted: CancellationToken,
     load: impl Future<Output = Result<T, ApiError>>,
 ) -> Result<T, ApiError> {
     tokio::select! {
         result = load => result,
-        () = given_up.cancelled() => {
-            Err(ApiError::unavailable(format!("accepted no data for {} s", PIECE_TIMEOUT.as_secs())))
+        () = aborted.cancelled() => {
+            Err(ApiError::unavailable(format!("accepted no data for {} s", CHUNK_TIMEOUT.as_secs())))
         }
     }
 }
 
-/// Sends each piece to every node. If the upload breaks off, all nodes get an error, so that none takes a part for the
-/// whole archive. The upload is read to its end even if no node needs it: a client reads the response only after it has
-/// sent everything.
-async fn pump(mut pieces: Pieces, mut feeds: Vec<Feed>) {
-    while let Some(piece) = pieces.next().await {
-        let copy = || match &piece {
+/// Sends each chunk to every node. If the upload breaks off, all nodes get an error, so that none loads a truncated
+/// archive. The upload is read to its end even if no node needs it: a client reads the response only after it has sent
+/// everything.
+async fn broadcast(mut chunks: Chunks, mut uploads: Vec<Upload>) {
+    while let Some(chunk) = chunks.next().await {
+        let copy = || match &chunk {
             Ok(bytes) => Ok(bytes.clone()),
             Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
         };
-        let wants_more = join_all(feeds.iter().map(|feed| feed.send(copy()))).await;
+        let wants_more = join_all(uploads.iter().map(|upload| upload.send(copy()))).await;
         let mut wants_more = wants_more.into_iter();
-        feeds.retain(|_| wants_more.next().unwrap_or(false));
-        if piece.is_err() {
+        uploads.retain(|_| wants_more.next().unwrap_or(false));
+        if chunk.is_err() {
             return;
         }
     }
 }
 
-fn loaded(reference: &str, hostname: Option<&str>) -> Value {
-    let place = hostname.map_or_else(String::new, |hostname| format!(" on {hostname}"));
-    json!({"stream": format!("Loaded image: {reference}{place}\n")})
+fn loaded_line(reference: &str, hostname: Option<&str>) -> Value {
+    let suffix = hostname.map_or_else(String::new, |hostname| format!(" on {hostname}"));
+    json!({"stream": format!("Loaded image: {reference}{suffix}\n")})
 }
 
-fn answer(lines: impl Iterator<Item = Value>) -> Response {
+fn json_lines_response(lines: impl Iterator<Item = Value>) -> Response {
     let text: String = lines.map(|line| format!("{line}\n")).collect();
     ([(header::CONTENT_TYPE, "application/json")], text).into_response()
 }
 
 impl Api {
-    async fn load_here(&self, pieces: Pieces) -> Result<Vec<String>, ApiError> {
-        let references = self.backend.load_image(Box::new(StreamReader::new(pieces))).await?;
+    async fn load_locally(&self, chunks: Chunks) -> Result<Vec<String>, ApiError> {
+        let references = self.backend.load_image(Box::new(StreamReader::new(chunks))).await?;
         for reference in &references {
             let id = self.image_id(reference).await;
-            self.tell_of_image("load", &id, &id);
+            self.emit_image_event("load", &id, &id);
         }
         Ok(references)
     }
 
-    async fn load_on(&self, me: NodeId, node: NodeId, pieces: Pieces) -> Result<Vec<String>, ApiError> {
+    async fn load_on_node(&self, me: NodeId, node: NodeId, chunks: Chunks) -> Result<Vec<String>, ApiError> {
         if node == me {
-            return self.load_here(pieces).await;
+            return self.load_locally(chunks).await;
         }
         let request = Request::builder()
             .method(Method::POST)
             .uri("/images/load")
             .header(header::HOST, "shoal")
-            .body(Body::from_stream(pieces))
+            .body(Body::from_stream(chunks))
             .map_err(|error| ApiError::internal(error.to_string()))?;
         let response = self.backend.forward(node, request).await?;
         let status = response.status();
-        let body = http_body_util::Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| ApiError::internal(format!("failed to read its answer: {error}")))?.to_bytes();
+        let body = http_body_util::Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+        let body = body
+            .map_err(|error| ApiError::internal(format!("failed to read the node's response: {error}")))?
+            .to_bytes();
         if !status.is_success() {
             let message = serde_json::from_slice::<Value>(&body).ok();
             let message = message.as_ref().and_then(|message| message["message"].as_str()).unwrap_or_default();

@@ -1,5 +1,4 @@
-//! `POST /images/create` where no engine answers it: pulls an image, and tells about it in the lines that `docker pull`
-//! shows. Source: Docker Engine API v1.50, `ImageCreate`.
+//! `docker pull`: pulls an image and streams the progress. Source: Docker Engine API v1.50, `ImageCreate`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,28 +16,29 @@ use shoal_protocol::image::Reference;
 use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::sync::mpsc;
 
-use super::progress::{bar, failure, in_lines, short};
-use crate::events::without_version;
-use crate::local::registry::login;
+use super::progress::{error_line, progress_bar, progress_response, short_id};
+use crate::events::repository_name;
+use crate::local::registry::auth_header;
 use crate::{Api, ApiError};
 
-/// Upper bound on lines that wait for a slow client. The pull goes on meanwhile.
+/// Upper bound on lines that wait for a slow client. The pull continues meanwhile.
 const LINES_MAX: usize = 64;
-/// Pause between two looks at a pull.
-const PAUSE: Duration = Duration::from_millis(100);
-/// Time in which a refusal of the registry still decides the status of the response. Later ones are lines in its body.
-const REFUSAL_MAX: Duration = Duration::from_secs(20);
+/// Minimum interval between progress updates.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the response waits for its first line, so that a registry error can set the status. Later errors are lines
+/// in the body.
+const FIRST_LINE_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(crate) struct CreateQuery {
+pub(super) struct CreateQuery {
     from_image: String,
     tag: String,
     platform: String,
 }
 
 impl CreateQuery {
-    /// Returns the wanted image. As in Docker's API, `tag` may be a digest. It replaces a tag in the name, but no
+    /// Returns the requested image. As in Docker's API, `tag` may be a digest. It replaces a tag in the name, but no
     /// digest.
     fn reference(&self) -> Result<Reference, ApiError> {
         let name = &*self.from_image;
@@ -52,53 +52,55 @@ impl CreateQuery {
         Reference::parse(&text).ok_or_else(|| ApiError::invalid(format!("invalid reference format: '{text}'")))
     }
 
-    /// Refuses other platforms than that of this machine, for which each node keeps its images.
+    /// Rejects foreign platforms, as a node stores images for its own platform only.
     pub(crate) fn check_platform(&self) -> Result<(), ApiError> {
-        let own = platform_architecture();
+        let native = platform_architecture();
         let mut parts = self.platform.split('/');
-        let is_own = matches!(parts.next(), Some("" | "linux")) && parts.next().is_none_or(|wanted| wanted == own);
-        let why = format!("platform '{}' does not fit this node, which keeps images for linux/{own}", self.platform);
-        if is_own { Ok(()) } else { Err(ApiError::invalid(why)) }
+        let is_native =
+            matches!(parts.next(), Some("" | "linux")) && parts.next().is_none_or(|wanted| wanted == native);
+        let why =
+            format!("platform '{}' does not match this node, which stores images for linux/{native}", self.platform);
+        if is_native { Ok(()) } else { Err(ApiError::invalid(why)) }
     }
 }
 
 /// `POST /images/create?fromImage=`. As with Docker, a name without a tag stands for all tags of its repository.
-pub(crate) async fn pull(api: &Api, query: &CreateQuery, headers: &HeaderMap) -> Result<Response, ApiError> {
+pub(super) async fn pull(api: &Api, query: &CreateQuery, headers: &HeaderMap) -> Result<Response, ApiError> {
     let name = query.reference()?;
-    let auth = login(headers)?.auth;
+    let auth = auth_header(headers)?.auth;
     let inventory = api.backend.inventory().await?;
     let is_one = name == name.clone().with_default_tag();
     let images = if is_one { vec![name.clone()] } else { inventory.tags(&name, auth.as_ref()).await? };
     let (sender, mut lines) = mpsc::channel(LINES_MAX);
-    let pulling = Pulling { inventory, auth, lines: sender };
-    tokio::spawn(pulling.all(api.clone(), name, images));
-    let first = match tokio::time::timeout(REFUSAL_MAX, lines.recv()).await {
+    let job = PullJob { inventory, auth, lines: sender };
+    tokio::spawn(job.pull_all(api.clone(), name, images));
+    let first = match tokio::time::timeout(FIRST_LINE_TIMEOUT, lines.recv()).await {
         Ok(Some(Err(error))) => return Err(error.into()),
         Ok(Some(Ok(line))) => Some(line),
         Ok(None) | Err(_) => None,
     };
     let rest = stream::unfold(lines, |mut lines| async move { lines.recv().await.map(|line| (line, lines)) });
-    Ok(in_lines(stream::iter(first).chain(rest.map(|line| line.unwrap_or_else(|error| failure(&error))))))
+    Ok(progress_response(stream::iter(first).chain(rest.map(|line| line.unwrap_or_else(|error| error_line(&error))))))
 }
 
-/// The pulls of one request, which tell its client what they do.
-struct Pulling {
+/// The pulls of one request, with the channel for their progress.
+struct PullJob {
     inventory: Arc<dyn Inventory>,
     auth: Option<RegistryAuth>,
     lines: mpsc::Sender<Result<Value, DriverError>>,
 }
 
-impl Pulling {
-    /// Pulls the images that a name stands for, up to the first failure. Gives up when the client is gone.
-    async fn all(self, api: Api, name: Reference, images: Vec<Reference>) {
+impl PullJob {
+    /// Pulls the images in order, until one fails or the client disconnects.
+    async fn pull_all(self, api: Api, name: Reference, images: Vec<Reference>) {
         let pull_each = async {
             let mut is_new = false;
             for image in &images {
-                is_new |= self.one(image).await?;
+                is_new |= self.pull_one(image).await?;
             }
             let name = name.to_string();
             let status = if is_new { "Downloaded newer image for" } else { "Image is up to date for" };
-            api.tell_of_image("pull", &name, without_version(&name));
+            api.emit_image_event("pull", &name, repository_name(&name));
             Ok(json!({"status": format!("Status: {status} {name}")}))
         };
         tokio::select! {
@@ -107,8 +109,8 @@ impl Pulling {
         }
     }
 
-    /// Pulls an image. Returns true if its name has led to another one before, or to none.
-    async fn one(&self, reference: &Reference) -> Result<bool, DriverError> {
+    /// Pulls an image. Returns true if its name is new or now refers to a different image.
+    async fn pull_one(&self, reference: &Reference) -> Result<bool, DriverError> {
         let name = reference.to_string();
         let id = async || self.inventory.image(&name).await.ok().map(|image| image.info.id);
         let before = id().await;
@@ -120,12 +122,12 @@ impl Pulling {
                 Ok(()) = pull.state.changed() => {}
             }
             let state = pull.state.borrow_and_update().clone();
-            self.send_lines(news(reference, &reported, &state)).await;
+            self.send_lines(progress_lines(reference, &reported, &state)).await;
             reported = state;
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
         }
         let state = pull.state.borrow().clone();
-        let mut last = news(reference, &reported, &state);
+        let mut last = progress_lines(reference, &reported, &state);
         last.extend(state.digest.map(|digest| json!({"status": format!("Digest: {digest}")})));
         self.send_lines(last).await;
         Ok(id().await != before)
@@ -133,22 +135,22 @@ impl Pulling {
 
     async fn send_lines(&self, lines: Vec<Value>) {
         for line in lines {
-            // `all` notices a client that is gone.
+            // `pull_all` detects a disconnect.
             let _ = self.lines.send(Ok(line)).await;
         }
     }
 }
 
-/// Returns the lines for what has changed between two looks.
-fn news(reference: &Reference, before: &PullState, after: &PullState) -> Vec<Value> {
-    let begun = after.digest.is_some() && before.digest.is_none();
-    let first =
-        begun.then(|| json!({"status": format!("Pulling from {}", reference.repository()), "id": reference.version()}));
-    let changed = after.layers.iter().enumerate().filter(|(place, layer)| before.layers.get(*place) != Some(layer));
-    first.into_iter().chain(changed.map(|(_, layer)| line(layer))).collect()
+/// Returns the progress lines for the difference between two states.
+fn progress_lines(reference: &Reference, before: &PullState, after: &PullState) -> Vec<Value> {
+    let has_started = after.digest.is_some() && before.digest.is_none();
+    let first = has_started
+        .then(|| json!({"status": format!("Pulling from {}", reference.repository()), "id": reference.version()}));
+    let changed = after.layers.iter().enumerate().filter(|(index, layer)| before.layers.get(*index) != Some(layer));
+    first.into_iter().chain(changed.map(|(_, layer)| layer_line(layer))).collect()
 }
 
-fn line(layer: &LayerState) -> Value {
+fn layer_line(layer: &LayerState) -> Value {
     let status = match layer.stage {
         LayerStage::Waiting => "Pulling fs layer",
         LayerStage::Receiving(_) => "Downloading",
@@ -156,10 +158,10 @@ fn line(layer: &LayerState) -> Value {
         LayerStage::Present => "Already exists",
         LayerStage::Stored => "Pull complete",
     };
-    let id = short(&layer.digest);
+    let id = short_id(&layer.digest);
     match layer.stage {
         LayerStage::Receiving(bytes) => json!({
-            "status": status, "id": id, "progress": bar(bytes, layer.bytes),
+            "status": status, "id": id, "progress": progress_bar(bytes, layer.bytes),
             "progressDetail": {"current": bytes, "total": layer.bytes},
         }),
         LayerStage::Waiting | LayerStage::Received | LayerStage::Present | LayerStage::Stored => {
@@ -195,12 +197,12 @@ mod tests {
 
     #[test]
     fn only_images_for_this_machine_are_pulled() {
-        let own = platform_architecture();
+        let native = platform_architecture();
         for (platform, want) in [
             ("", true),
             ("linux", true),
-            (&*format!("linux/{own}"), true),
-            (&*format!("linux/{own}/v8"), true),
+            (&*format!("linux/{native}"), true),
+            (&*format!("linux/{native}/v8"), true),
             ("windows/amd64", false),
             ("linux/s390x", false),
         ] {
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_of_a_pull_has_dockers_words() {
+    fn pull_progress_has_dockers_format() {
         let reference = Reference::parse("alpine:3").unwrap();
         let layer =
             |digits: &str, stage| LayerState { digest: format!("sha256:{}", digits.repeat(32)), bytes: 200, stage };
@@ -219,18 +221,18 @@ mod tests {
             layers: vec![layer("aa", first), layer("bb", second)],
         };
         let begin = state(LayerStage::Present, LayerStage::Waiting);
-        let said = |before: &PullState, after: &PullState| {
-            let lines = news(&reference, before, after);
+        let statuses = |before: &PullState, after: &PullState| {
+            let lines = progress_lines(&reference, before, after);
             let text = |line: &Value| format!("{}: {}", line["id"].as_str().unwrap(), line["status"].as_str().unwrap());
             lines.iter().map(text).collect::<Vec<_>>()
         };
         let want = ["3: Pulling from library/alpine", "aaaaaaaaaaaa: Already exists", "bbbbbbbbbbbb: Pulling fs layer"];
-        assert_eq!(said(&PullState::default(), &begin), want);
-        assert_eq!(said(&begin, &begin), [""; 0]);
+        assert_eq!(statuses(&PullState::default(), &begin), want);
+        assert_eq!(statuses(&begin, &begin), [""; 0]);
         let half = state(LayerStage::Present, LayerStage::Receiving(100));
-        let [line] = &news(&reference, &begin, &half)[..] else { panic!("one layer has changed") };
+        let [line] = &progress_lines(&reference, &begin, &half)[..] else { panic!("one layer has changed") };
         assert_eq!(line["progressDetail"], json!({"current": 100, "total": 200}));
         assert_eq!(line["progress"], format!("[{}>{}]  100B/200B", "=".repeat(25), " ".repeat(25)));
-        assert!(bar(7, 0).contains("7B/0B"));
+        assert!(progress_bar(7, 0).contains("7B/0B"));
     }
 }

@@ -7,39 +7,39 @@ use serde_json::{Value, json};
 use shoal_containers::driver::images::PushStep;
 use shoal_protocol::image::Reference;
 
-use super::progress::{bar, failure, in_lines, short};
-use crate::events::without_version;
-use crate::local::registry::login;
+use super::progress::{error_line, progress_bar, progress_response, short_id};
+use crate::events::repository_name;
+use crate::local::registry::auth_header;
 use crate::{Api, ApiError};
 
 /// `POST /images/{name}/push`. Without a tag, it pushes all tags of the repository.
-pub(crate) async fn push(api: &Api, name: &str, tag: &str, headers: &HeaderMap) -> Result<Response, ApiError> {
+pub(super) async fn push(api: &Api, name: &str, tag: &str, headers: &HeaderMap) -> Result<Response, ApiError> {
     let image = if tag.is_empty() { name.to_owned() } else { format!("{name}:{tag}") };
     let reference = Reference::parse(&image).filter(|_| !image.contains('@'));
     let reference =
         reference.ok_or_else(|| ApiError::invalid(format!("invalid reference format: '{image}' is no NAME[:TAG]")))?;
-    let steps = api.backend.inventory().await?.push(&image, login(headers)?.auth).await?;
+    let steps = api.backend.inventory().await?.push(&image, auth_header(headers)?.auth).await?;
     let first = format!("The push refers to repository [{}/{}]", reference.registry(), reference.repository());
     let api = api.clone();
     let name = name.to_owned();
     let steps = steps.inspect(move |step| {
         if let Ok(PushStep::Tagged { tag, .. }) = step {
-            let name = without_version(&name);
-            api.tell_of_image("push", &format!("{name}:{tag}"), name);
+            let name = repository_name(&name);
+            api.emit_image_event("push", &format!("{name}:{tag}"), name);
         }
     });
-    let steps = steps.flat_map(|step| stream::iter(step.map_or_else(|error| vec![failure(&error)], lines)));
-    Ok(in_lines(stream::iter([json!({"status": first})]).chain(steps)))
+    let steps = steps.flat_map(|step| stream::iter(step.map_or_else(|error| vec![error_line(&error)], progress_lines)));
+    Ok(progress_response(stream::iter([json!({"status": first})]).chain(steps)))
 }
 
-fn lines(step: PushStep) -> Vec<Value> {
-    let of_layer = |status, layer: &str| json!({"status": status, "id": short(layer), "progressDetail": {}});
+fn progress_lines(step: PushStep) -> Vec<Value> {
+    let layer_line = |status, layer: &str| json!({"status": status, "id": short_id(layer), "progressDetail": {}});
     match step {
-        PushStep::Preparing(layer) => vec![of_layer("Preparing", &layer)],
-        PushStep::Present(layer) => vec![of_layer("Layer already exists", &layer)],
-        PushStep::Sent(layer) => vec![of_layer("Pushed", &layer)],
+        PushStep::Preparing(layer) => vec![layer_line("Preparing", &layer)],
+        PushStep::Present(layer) => vec![layer_line("Layer already exists", &layer)],
+        PushStep::Sent(layer) => vec![layer_line("Pushed", &layer)],
         PushStep::Sending { layer, bytes, total } => vec![json!({
-            "status": "Pushing", "id": short(&layer), "progress": bar(bytes, total),
+            "status": "Pushing", "id": short_id(&layer), "progress": progress_bar(bytes, total),
             "progressDetail": {"current": bytes, "total": total},
         })],
         PushStep::Tagged { tag, digest, bytes } => vec![

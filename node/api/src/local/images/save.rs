@@ -1,5 +1,4 @@
-//! Images that leave this node, where no engine answers for them: `docker save`, `docker push`, and layers for other
-//! nodes. Source: Docker Engine API v1.50, `ImageGet`, `ImageGetAll` and `ImagePush`.
+//! `docker save`: streams images as a tar archive. Source: Docker Engine API v1.50, `ImageGet` and `ImageGetAll`.
 
 use axum::body::Body;
 use axum::extract::{Query, State};
@@ -10,7 +9,7 @@ use futures::stream::StreamExt;
 use crate::{Api, ApiError};
 
 /// `GET /images/get`.
-pub(crate) async fn save_all(
+pub(super) async fn save_all(
     State(api): State<Api>,
     Query(query): Query<Vec<(String, String)>>,
 ) -> Result<Response, ApiError> {
@@ -18,7 +17,7 @@ pub(crate) async fn save_all(
 }
 
 /// `GET /images/{name}/get`.
-pub(crate) async fn save(api: &Api, names: Vec<String>) -> Result<Response, ApiError> {
+pub(super) async fn save(api: &Api, names: Vec<String>) -> Result<Response, ApiError> {
     if names.is_empty() {
         return Err(ApiError::invalid("name at least one image to save"));
     }

@@ -10,9 +10,9 @@ use shoal_protocol::token::Role;
 use shoal_protocol::units::bytes_size;
 use shoal_protocol::{NodeId, ServiceId, TaskState, WallTime};
 
-use super::counted;
 use super::html::Html;
-use super::usage::{Load, Loads};
+use super::pluralize;
+use super::usage::{Usage, UsageSample};
 use crate::events::Event;
 use crate::render;
 use crate::snapshot::{NodeState, NodeView, ServiceView, Snapshot, StatusReport, TaskView};
@@ -30,7 +30,7 @@ const LABELS_MAX: usize = 6;
 /// Upper bound on displayed warnings.
 const WARNINGS_MAX: usize = 20;
 
-const LOAD_HEADINGS: &str = "<th class=\"wide number\">CPU</th><th class=\"wide number\">Memory</th>";
+const USAGE_HEADINGS: &str = "<th class=\"wide number\">CPU</th><th class=\"wide number\">Memory</th>";
 
 /// The data from which the page is rendered.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub(super) struct Contents {
     pub(super) status: StatusReport,
     /// Past events, oldest first.
     pub(super) events: Vec<Arc<Event>>,
-    pub(super) loads: Arc<Loads>,
+    pub(super) usage: Arc<UsageSample>,
     /// The current time, from which ages are computed.
     pub(super) now: WallTime,
 }
@@ -51,10 +51,10 @@ impl Contents {
     pub(super) fn render(&self) -> Html {
         let mut html = Html::default();
         self.warnings(&mut html);
-        self.sums(&mut html);
-        html.part(&self.services());
-        html.markup("<div class=\"pair\">").part(&self.nodes()).part(&self.leases()).markup("</div>");
-        html.part(&self.tasks()).part(&self.happened());
+        self.summary(&mut html);
+        html.fragment(&self.services());
+        html.markup("<div class=\"pair\">").fragment(&self.nodes()).fragment(&self.leases()).markup("</div>");
+        html.fragment(&self.tasks()).fragment(&self.recent_events());
         html
     }
 
@@ -73,7 +73,7 @@ impl Contents {
         html.markup("</ul>");
     }
 
-    fn sums(&self, html: &mut Html) {
+    fn summary(&self, html: &mut Html) {
         let states = &self.snapshot.states;
         let of = |state: TaskState| states.get(&state).copied().unwrap_or(0);
         let waiting: u64 =
@@ -113,11 +113,11 @@ impl Contents {
             of.2 = of.2.max(lease.epoch);
         }
         let mut html = Html::default();
-        html.markup("<section><h2>Leases<small>").text(counted(self.status.voters.len(), "voter", "voters"));
+        html.markup("<section><h2>Leases<small>").text(pluralize(self.status.voters.len(), "voter", "voters"));
         html.markup("</small></h2><table><thead><tr><th>Holder</th><th>Leases</th>");
         html.markup("<th class=\"number\">Epoch</th></tr></thead><tbody>");
         let mut held: Vec<_> =
-            held.into_iter().map(|(id, leases)| (self.name_of(id.parse().ok(), id), leases)).collect();
+            held.into_iter().map(|(id, leases)| (self.node_name(id.parse().ok(), id), leases)).collect();
         sort_by_name(&mut held, |(holder, _)| holder);
         for (holder, (catalog, shards, epoch)) in held {
             html.markup("<tr><td>");
@@ -130,7 +130,7 @@ impl Contents {
                 html.markup("catalog").markup(if shards > 0 { ", " } else { "" });
             }
             if shards > 0 {
-                html.text(counted(shards, "shard", "shards"));
+                html.text(pluralize(shards, "shard", "shards"));
             }
             html.markup("</td><td class=\"number\">").text(epoch).markup("</td></tr>");
         }
@@ -138,7 +138,7 @@ impl Contents {
         html
     }
 
-    fn name_of(&self, node: Option<NodeId>, otherwise: &str) -> String {
+    fn node_name(&self, node: Option<NodeId>, otherwise: &str) -> String {
         let hostname = self.snapshot.nodes.iter().find(|view| Some(view.id) == node).map(NodeView::hostname);
         hostname.filter(|name| !name.is_empty()).unwrap_or(otherwise).to_owned()
     }
@@ -155,7 +155,7 @@ impl Contents {
             self.node(&mut html, node);
         }
         html.markup("</tbody></table>");
-        more(&mut html, nodes.len().saturating_sub(NODES_MAX), "shoal node ls");
+        truncation_note(&mut html, nodes.len().saturating_sub(NODES_MAX), "shoal node ls");
         html.markup("</section>");
         html
     }
@@ -169,7 +169,7 @@ impl Contents {
         html.markup("<tr><td title=\"")
             .text(node.id)
             .markup("\">")
-            .text(self.name_of(Some(node.id), &node.id.to_string()));
+            .text(self.node_name(Some(node.id), &node.id.to_string()));
         labels(html, &node.spec.labels);
         html.markup("</td><td class=\"short\"><span class=\"").text(class).markup("\">").text(node.state.name());
         html.markup("</span>");
@@ -191,7 +191,7 @@ impl Contents {
         if let Some(status) = &node.status {
             let cores = status.nano_cpus / 1_000_000_000;
             let gib = status.memory_bytes as f64 / f64::from(1 << 30);
-            html.text(format_args!("{}, {gib:.1} GiB", counted(cores as usize, "core", "cores")));
+            html.text(format_args!("{}, {gib:.1} GiB", pluralize(cores as usize, "core", "cores")));
         }
         html.markup("</td><td class=\"wide\">").text(node.status.as_ref().map_or("", |status| &status.engine));
         let running = self.snapshot.running.get(&node.id).copied().unwrap_or(0);
@@ -209,7 +209,7 @@ impl Contents {
             return html;
         }
         html.markup("<table><thead><tr><th>Name</th><th>Running</th><th class=\"wide\">Mode</th>");
-        html.markup(LOAD_HEADINGS).markup("<th>Image</th><th>Ports</th></tr></thead><tbody>");
+        html.markup(USAGE_HEADINGS).markup("<th>Image</th><th>Ports</th></tr></thead><tbody>");
         let shown = &services[..services.len().min(SERVICES_MAX)];
         for group in shown.chunk_by(|one, next| stack_of(one) == stack_of(next)) {
             if let Some(stack) = stack_of(group[0]) {
@@ -218,7 +218,7 @@ impl Contents {
             group.iter().for_each(|service| self.service(&mut html, service));
         }
         html.markup("</tbody></table>");
-        more(&mut html, services.len().saturating_sub(SERVICES_MAX), "shoal service ls");
+        truncation_note(&mut html, services.len().saturating_sub(SERVICES_MAX), "shoal service ls");
         html.markup("</section>");
         html
     }
@@ -237,7 +237,7 @@ impl Contents {
         }
         let mode = spec.mode.kind().name();
         html.markup("</td><td class=\"wide\">").text(mode).markup("</td>");
-        load(html, self.loads.services.get(&spec.name));
+        usage_cells(html, self.usage.services.get(&spec.name));
         html.markup("<td>");
         let image = spec.task_template.container_spec.image.as_str();
         html.text(image.split('@').next().unwrap_or(image)).markup("</td><td>");
@@ -249,7 +249,7 @@ impl Contents {
         let names: BTreeMap<ServiceId, &str> =
             self.snapshot.services.iter().map(|service| (service.id, service.spec.name.as_str())).collect();
         let tasks = &self.snapshot.tasks;
-        let all = tasks.len() + self.snapshot.tasks_left_out;
+        let all = tasks.len() + self.snapshot.tasks_omitted;
         let mut html = Html::default();
         html.markup("<section><h2>Tasks<small>").text(all).markup("</small></h2>");
         if tasks.is_empty() {
@@ -257,12 +257,12 @@ impl Contents {
             return html;
         }
         html.markup("<table><thead><tr><th>Name</th><th>State</th><th class=\"wide\">Since</th><th>Node</th>");
-        html.markup(LOAD_HEADINGS).markup("<th class=\"wide\">ID</th></tr></thead><tbody>");
+        html.markup(USAGE_HEADINGS).markup("<th class=\"wide\">ID</th></tr></thead><tbody>");
         for task in tasks {
             self.task(&mut html, task, names.get(&task.service).copied().unwrap_or_default());
         }
         html.markup("</tbody></table>");
-        more(&mut html, self.snapshot.tasks_left_out, "shoal service ps SERVICE");
+        truncation_note(&mut html, self.snapshot.tasks_omitted, "shoal service ps SERVICE");
         html.markup("</section>");
         html
     }
@@ -283,7 +283,7 @@ impl Contents {
         };
         html.markup("<tr><td><a title=\"Show its log\" href=\"/shoal/page/log/").text(view.task.id).markup("\">");
         html.text(service).markup(".").text(view.slot).markup("</a>");
-        let (_, error) = render::words(view, state);
+        let (_, error) = render::message_and_error(view, state);
         if !error.is_empty() {
             html.markup("<small class=\"bad\">").text(error).markup("</small>");
         }
@@ -304,11 +304,11 @@ impl Contents {
             };
         }
         html.markup("</td>");
-        load(html, self.loads.tasks.get(&view.task.id.to_string()).filter(|_| state == TaskState::Running));
+        usage_cells(html, self.usage.tasks.get(&view.task.id.to_string()).filter(|_| state == TaskState::Running));
         html.markup("<td class=\"wide short quiet\">").text(view.task.id).markup("</td></tr>");
     }
 
-    fn happened(&self) -> Html {
+    fn recent_events(&self) -> Html {
         let mut html = Html::default();
         html.markup("<section><h2>Recent events</h2>");
         if self.events.is_empty() {
@@ -338,10 +338,10 @@ fn stack_of(service: &ServiceView) -> Option<&String> {
     service.spec.labels.get(LABEL_STACK)
 }
 
-/// Renders the cells below [`LOAD_HEADINGS`].
-fn load(html: &mut Html, load: Option<&Load>) {
-    let busy = load.and_then(|load| load.busy).map(|busy| format!("{:.1}%", busy * 100.0));
-    for text in [busy, load.map(|load| bytes_size(load.memory_bytes))] {
+/// Renders the cells below [`USAGE_HEADINGS`].
+fn usage_cells(html: &mut Html, usage: Option<&Usage>) {
+    let cpus = usage.and_then(|usage| usage.cpus).map(|cpus| format!("{:.1}%", cpus * 100.0));
+    for text in [cpus, usage.map(|usage| bytes_size(usage.memory_bytes))] {
         html.markup("<td class=\"wide short number\">").text(text.unwrap_or_default()).markup("</td>");
     }
 }
@@ -378,7 +378,7 @@ fn ports(html: &mut Html, ports: &[PortConfig], labels: &std::collections::BTree
     }
 }
 
-fn more(html: &mut Html, left: usize, command: &'static str) {
+fn truncation_note(html: &mut Html, left: usize, command: &'static str) {
     if left > 0 {
         html.markup("<p class=\"quiet\">and ").text(left).markup(" more: <code>").text(command).markup("</code></p>");
     }

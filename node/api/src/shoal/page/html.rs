@@ -19,12 +19,12 @@ impl Html {
     /// Appends a text, escaped so that it is also safe inside a quoted attribute.
     pub(super) fn text(&mut self, text: impl Display) -> &mut Self {
         // Writing to a string cannot fail.
-        let _ = write!(Escaped { html: &mut self.0, left: TEXT_CHARS_MAX }, "{text}");
+        let _ = write!(Escaped { html: &mut self.0, remaining: TEXT_CHARS_MAX }, "{text}");
         self
     }
 
     /// Appends another fragment.
-    pub(super) fn part(&mut self, part: &Html) -> &mut Self {
+    pub(super) fn fragment(&mut self, part: &Html) -> &mut Self {
         self.0.push_str(&part.0);
         self
     }
@@ -38,18 +38,18 @@ impl Html {
 /// A writer that escapes its input and cuts it at a number of characters.
 struct Escaped<'a> {
     html: &'a mut String,
-    left: usize,
+    remaining: usize,
 }
 
 impl Write for Escaped<'_> {
     fn write_str(&mut self, text: &str) -> std::fmt::Result {
         for character in text.chars() {
-            match self.left {
+            match self.remaining {
                 0 => return Ok(()),
                 1 => self.html.push('…'),
                 _ => self.push(character),
             }
-            self.left -= 1;
+            self.remaining -= 1;
         }
         Ok(())
     }
@@ -64,14 +64,14 @@ impl Escaped<'_> {
             '"' => self.html.push_str("&quot;"),
             '\'' => self.html.push_str("&#39;"),
             // Control characters, and those that reverse the direction of text, could disguise a name.
-            character if character.is_control() || is_direction(character) => self.html.push('\u{fffd}'),
+            character if character.is_control() || is_bidi_control(character) => self.html.push('\u{fffd}'),
             character => self.html.push(character),
         }
     }
 }
 
 /// Returns true for characters that change the direction of text. Source: Unicode, `Bidi_Control`.
-fn is_direction(character: char) -> bool {
+fn is_bidi_control(character: char) -> bool {
     matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_cut() {
+    fn long_texts_are_truncated() {
         assert_eq!(text(&"x".repeat(199)).chars().count(), 199);
         let long = text(&"<".repeat(5000));
         assert_eq!(long.matches("&lt;").count(), TEXT_CHARS_MAX - 1);

@@ -1,4 +1,5 @@
-//! What tasks use, for the page. All nodes are asked in the background, so that a silent one delays no page.
+//! The cached CPU and memory usage of tasks, for the web page. It is refreshed in the background, so that an
+//! unresponsive node does not delay the page.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,78 +11,78 @@ use shoal_protocol::docker_api::TaskUsage;
 use crate::Api;
 use crate::shoal::stats;
 
-/// Shortest time between two readings.
-const PAUSE_MIN: Duration = Duration::from_secs(4);
-/// Pause after a slow reading as a multiple of its duration, so that a large cluster is not kept busy by readings.
-const PAUSE_TIMES: u32 = 4;
-/// Age from which a reading is no longer shown.
+/// Shortest time between two samples.
+const INTERVAL_MIN: Duration = Duration::from_secs(4);
+/// The interval after a slow refresh, as a multiple of its duration. This bounds the load on a large cluster.
+const INTERVAL_FACTOR: u32 = 4;
+/// Age from which a sample is no longer shown.
 const AGE_MAX: Duration = Duration::from_secs(30);
 
-/// What a task uses, or several together.
+/// The resource usage of a task or a service.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) struct Load {
-    /// Number of processors that it keeps busy; `None` before the second reading.
-    pub(super) busy: Option<f64>,
+pub(super) struct Usage {
+    /// CPU usage in cores; `None` before the second sample.
+    pub(super) cpus: Option<f64>,
     pub(super) memory_bytes: u64,
 }
 
-/// The loads at one time.
+/// The usage of all tasks and services at one time.
 #[derive(Debug, Default)]
-pub(super) struct Loads {
+pub(super) struct UsageSample {
     /// By the task's identifier.
-    pub(super) tasks: BTreeMap<String, Load>,
+    pub(super) tasks: BTreeMap<String, Usage>,
     /// By the service's name.
-    pub(super) services: BTreeMap<String, Load>,
-    read: BTreeMap<String, TaskUsage>,
+    pub(super) services: BTreeMap<String, Usage>,
+    counters: BTreeMap<String, TaskUsage>,
 }
 
-impl Loads {
-    /// Returns the loads since this reading.
-    fn next(&self, read: impl Iterator<Item = TaskUsage>) -> Self {
+impl UsageSample {
+    /// Returns the next sample, with CPU rates computed against this one.
+    fn next(&self, counters: impl Iterator<Item = TaskUsage>) -> Self {
         let mut next = Self::default();
-        for task in read {
-            let busy = self.read.get(&task.id).and_then(|before| task.busy_since(before));
-            let load = Load { busy, memory_bytes: task.memory_bytes.unwrap_or(0) };
+        for task in counters {
+            let cpus = self.counters.get(&task.id).and_then(|before| task.busy_since(before));
+            let usage = Usage { cpus, memory_bytes: task.memory_bytes.unwrap_or(0) };
             let sum = next.services.entry(task.service.clone()).or_default();
-            sum.busy = busy.map(|busy| busy + sum.busy.unwrap_or(0.0)).or(sum.busy);
-            sum.memory_bytes = sum.memory_bytes.saturating_add(load.memory_bytes);
-            next.tasks.insert(task.id.clone(), load);
-            next.read.insert(task.id.clone(), task);
+            sum.cpus = cpus.map(|cpus| cpus + sum.cpus.unwrap_or(0.0)).or(sum.cpus);
+            sum.memory_bytes = sum.memory_bytes.saturating_add(usage.memory_bytes);
+            next.tasks.insert(task.id.clone(), usage);
+            next.counters.insert(task.id.clone(), task);
         }
         next
     }
 }
 
-/// The last reading, and when the next one is due.
+/// The last sample, and when the next one is due.
 #[derive(Debug, Default)]
-pub(super) struct Readings(Mutex<Kept>);
+pub(super) struct UsageCache(Mutex<CacheState>);
 
 #[derive(Debug, Default)]
-struct Kept {
-    last: Option<(Instant, Arc<Loads>)>,
+struct CacheState {
+    last: Option<(Instant, Arc<UsageSample>)>,
     due: Option<Instant>,
-    is_reading: bool,
+    is_refreshing: bool,
 }
 
-/// Returns the last reading, and begins another one if that is due.
-pub(super) fn latest(api: &Api) -> Arc<Loads> {
-    let mut kept = api.page.readings.0.lock();
-    let last = kept.last.as_ref().filter(|(at, _)| at.elapsed() < AGE_MAX);
-    let last = last.map(|(_, loads)| loads.clone()).unwrap_or_default();
-    if !kept.is_reading && kept.due.is_none_or(|due| due <= Instant::now()) {
-        kept.is_reading = true;
-        tokio::spawn(read(api.clone(), last.clone()));
+/// Returns the last sample, and starts a refresh if that is due.
+pub(super) fn latest(api: &Api) -> Arc<UsageSample> {
+    let mut cache = api.page_cache.usage.0.lock();
+    let last = cache.last.as_ref().filter(|(at, _)| at.elapsed() < AGE_MAX);
+    let last = last.map(|(_, sample)| sample.clone()).unwrap_or_default();
+    if !cache.is_refreshing && cache.due.is_none_or(|due| due <= Instant::now()) {
+        cache.is_refreshing = true;
+        tokio::spawn(refresh(api.clone(), last.clone()));
     }
     last
 }
 
-async fn read(api: Api, before: Arc<Loads>) {
-    let began = Instant::now();
-    let nodes = stats::of_nodes(&api, false).await;
+async fn refresh(api: Api, before: Arc<UsageSample>) {
+    let started = Instant::now();
+    let nodes = stats::usage_by_node(&api, false).await;
     let last =
         nodes.ok().map(|nodes| (Instant::now(), Arc::new(before.next(nodes.into_iter().flat_map(|node| node.tasks)))));
-    let due = Some(Instant::now() + PAUSE_MIN.max(began.elapsed() * PAUSE_TIMES));
-    *api.page.readings.0.lock() = Kept { last, due, is_reading: false };
+    let due = Some(Instant::now() + INTERVAL_MIN.max(started.elapsed() * INTERVAL_FACTOR));
+    *api.page_cache.usage.0.lock() = CacheState { last, due, is_refreshing: false };
 }
 
 #[cfg(test)]
@@ -89,16 +90,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_uses_what_its_tasks_use() {
+    fn service_usage_is_the_sum_of_its_tasks() {
         let task = |id: &str, time_ns, processor_ns| {
             let id = id.to_owned();
             let service = "web".to_owned();
             TaskUsage { id, service, time_ns, processor_ns, memory_bytes: Some(10), ..TaskUsage::default() }
         };
-        let first = Loads::default().next([task("a", 0, 0), task("b", 0, 0)].into_iter());
-        assert_eq!(first.services["web"], Load { busy: None, memory_bytes: 20 });
+        let first = UsageSample::default().next([task("a", 0, 0), task("b", 0, 0)].into_iter());
+        assert_eq!(first.services["web"], Usage { cpus: None, memory_bytes: 20 });
         let second = first.next([task("a", 100, 25), task("b", 100, 50), task("new", 100, 99)].into_iter());
-        assert_eq!(second.services["web"], Load { busy: Some(0.75), memory_bytes: 30 });
-        assert_eq!(second.tasks["new"], Load { busy: None, memory_bytes: 10 });
+        assert_eq!(second.services["web"], Usage { cpus: Some(0.75), memory_bytes: 30 });
+        assert_eq!(second.tasks["new"], Usage { cpus: None, memory_bytes: 10 });
     }
 }

@@ -1,5 +1,5 @@
-//! API routes for the volumes of all nodes. A manager passes a request on to the node that it names. A worker serves
-//! its own volumes only.
+//! The routes that list, create, remove, back up and restore volumes on any node. A manager forwards a request to the
+//! named node. A worker serves only its own volumes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,36 +17,36 @@ use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::{NodeVolumes, PlacedVolume};
 use shoal_protocol::token::Role;
 
-use super::peer_routes::lines;
-use crate::local::volumes::remove_here;
+use super::peer_routes::progress_response;
+use crate::local::volumes::remove_local;
 use crate::server::caller::FromPeer;
-use crate::server::fan_out::{NODES_AT_ONCE, hostname, nodes_to_ask, query_node};
-use crate::server::query::{self, is_on};
-use crate::{Api, ApiError};
+use crate::server::fan_out::{CONCURRENT_NODES_MAX, hostname, query_node, target_nodes};
+use crate::server::query::{self, is_true};
+use crate::{Api, ApiError, SnapshotQuery};
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct ListQuery {
+pub(super) struct ListQuery {
     size: Option<String>,
 }
 
 /// `GET /shoal/volumes`: lists the named volumes of all nodes; those of this node only if the request is from another
 /// node. With `size=1` it adds their sizes.
-pub(crate) async fn list(
+pub(super) async fn list(
     State(api): State<Api>,
     Query(query): Query<ListQuery>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<Json<Vec<NodeVolumes>>, ApiError> {
-    Ok(Json(api.volumes_of_nodes(is_on(query.size.as_deref()), peer.is_some()).await?))
+    Ok(Json(api.volumes_of_nodes(is_true(query.size.as_deref()), peer.is_some()).await?))
 }
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct NodeQuery {
+pub(super) struct NodeQuery {
     node: Option<String>,
 }
 
-/// Middleware for routes with `?node=NODE`: passes a request on to the node that it names, and returns its answer. A
+/// Middleware for routes with `?node=NODE`: forwards a request to the node that it names, and returns its response. A
 /// request that names this node or none goes to the handler here.
-pub(crate) async fn pass_to_node(
+pub(super) async fn forward_to_node(
     State(api): State<Api>,
     Query(query): Query<NodeQuery>,
     mut request: Request,
@@ -58,7 +58,7 @@ pub(crate) async fn pass_to_node(
         return Ok(next.run(request).await);
     }
     if snapshot.role != Role::Manager {
-        return Err(ApiError::only_managers());
+        return Err(ApiError::not_manager());
     }
     let uri = request.uri();
     let rest = uri.query().into_iter().flat_map(|query| query.split('&')).filter(|part| !part.starts_with("node="));
@@ -69,41 +69,41 @@ pub(crate) async fn pass_to_node(
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Creation {
+struct CreateRequest {
     name: String,
     labels: BTreeMap<String, String>,
     options: BTreeMap<String, String>,
 }
 
 /// `POST /shoal/volumes/create?node=NODE`.
-pub(crate) async fn create(State(api): State<Api>, body: String) -> Result<StatusCode, ApiError> {
-    let wanted: Creation = query::body(&body)?;
-    let settings = VolumeSettings { labels: wanted.labels, options: wanted.options };
-    api.backend.volumes().await?.create_volume(&wanted.name, &settings).await?;
+pub(super) async fn create(State(api): State<Api>, body: String) -> Result<StatusCode, ApiError> {
+    let request: CreateRequest = query::json_body(&body)?;
+    let settings = VolumeSettings { labels: request.labels, options: request.options };
+    api.backend.volumes().await?.create_volume(&request.name, &settings).await?;
     Ok(StatusCode::CREATED)
 }
 
 /// `DELETE /shoal/volumes/{name}?node=NODE`.
-pub(crate) async fn remove(State(api): State<Api>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
-    remove_here(&api, &name, false).await
+pub(super) async fn remove(State(api): State<Api>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
+    remove_local(&api, &name, false).await
 }
 
-/// `POST /shoal/volumes/{name}/copy?node=NODE`: copies a volume within its node for a backup. Its containers end for
-/// the last changes only. Answers with the progress as a move does; the last line names the copy. The node gives the
-/// copy up if the client disconnects.
-pub(crate) async fn copy(State(api): State<Api>, Path(name): Path<String>) -> Result<Response, ApiError> {
-    Ok(lines(api.backend.volume_moves().await?.copy(&name).await?))
+/// `POST /shoal/volumes/{name}/copy?node=NODE`: copies a volume within its node for a backup. Its containers are
+/// stopped only for the final pass. Responds with the progress as a move does; the last line names the copy. The node
+/// discards the copy if the client disconnects.
+pub(super) async fn copy(State(api): State<Api>, Path(name): Path<String>) -> Result<Response, ApiError> {
+    Ok(progress_response(api.backend.volume_moves().await?.copy(&name).await?))
 }
 
 /// `GET /shoal/volumes/{name}/archive?node=NODE`: returns the files of a volume as a tar archive. Containers may change
 /// them meanwhile, unless `name` is that of a copy, which is removed afterwards.
-pub(crate) async fn archive(State(api): State<Api>, Path(name): Path<String>) -> Result<Response, ApiError> {
+pub(super) async fn archive(State(api): State<Api>, Path(name): Path<String>) -> Result<Response, ApiError> {
     let archive = api.backend.volume_moves().await?.archive(&name).await?;
     Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(archive)).into_response())
 }
 
 /// `POST /shoal/volumes/{name}/archive?node=NODE`: creates a volume from a tar archive.
-pub(crate) async fn restore(
+pub(super) async fn restore(
     State(api): State<Api>,
     Path(name): Path<String>,
     archive: Body,
@@ -116,26 +116,29 @@ pub(crate) async fn restore(
 impl Api {
     /// Returns the volumes of all nodes, or only those of this node. A node that fails to answer has the reason in its
     /// entry.
-    pub(crate) async fn volumes_of_nodes(&self, sizes: bool, only_here: bool) -> Result<Vec<NodeVolumes>, ApiError> {
+    pub(crate) async fn volumes_of_nodes(&self, sizes: bool, local_only: bool) -> Result<Vec<NodeVolumes>, ApiError> {
         let path = format!("/shoal/volumes?size={}", u8::from(sizes));
-        let nodes = nodes_to_ask(self, only_here).await?;
+        let nodes = target_nodes(self, local_only).await?;
         let found = stream::iter(nodes).map(async |(node, is_me)| {
-            let found =
-                if is_me { self.own_volumes(sizes).await } else { query_node::<NodeVolumes>(self, &node, &path).await };
+            let found = if is_me {
+                self.local_volumes(sizes).await
+            } else {
+                query_node::<NodeVolumes>(self, &node, &path).await
+            };
             let named = NodeVolumes { id: node.id.to_string(), hostname: hostname(&node), ..NodeVolumes::default() };
             match found {
                 Ok(NodeVolumes { volumes, error, .. }) => NodeVolumes { volumes, error, ..named },
                 Err(error) => NodeVolumes { error: error.message, ..named },
             }
         });
-        Ok(found.buffered(NODES_AT_ONCE).collect().await)
+        Ok(found.buffered(CONCURRENT_NODES_MAX).collect().await)
     }
 
-    async fn own_volumes(&self, sizes: bool) -> Result<NodeVolumes, ApiError> {
+    async fn local_volumes(&self, sizes: bool) -> Result<NodeVolumes, ApiError> {
         let volumes = self.backend.volumes().await?;
         let found = volumes.volumes(sizes).await?;
         let users = volumes.volume_users().await?;
-        let place = |volume: shoal_containers::driver::volumes::VolumeInfo| PlacedVolume {
+        let describe = |volume: shoal_containers::driver::volumes::VolumeInfo| PlacedVolume {
             users: users
                 .iter()
                 .filter(|user| !user.has_ended && user.volumes.contains(&volume.name))
@@ -152,12 +155,12 @@ impl Api {
             size: volume.bytes,
             written_at: volume.written.map(|time| time.to_string()).unwrap_or_default(),
         };
-        Ok(NodeVolumes { volumes: found.into_iter().map(place).collect(), ..NodeVolumes::default() })
+        Ok(NodeVolumes { volumes: found.into_iter().map(describe).collect(), ..NodeVolumes::default() })
     }
 
     /// Returns this node's identifier. Fails if it is a worker.
-    pub(crate) async fn as_manager(&self) -> Result<NodeId, ApiError> {
-        let snapshot = self.backend.snapshot(crate::Want::default()).await?;
-        if snapshot.role == Role::Manager { Ok(snapshot.me) } else { Err(ApiError::only_managers()) }
+    pub(crate) async fn require_manager(&self) -> Result<NodeId, ApiError> {
+        let snapshot = self.backend.snapshot(SnapshotQuery::default()).await?;
+        if snapshot.role == Role::Manager { Ok(snapshot.me) } else { Err(ApiError::not_manager()) }
     }
 }

@@ -1,5 +1,5 @@
-//! Directs a move of volumes: has the source offer them and the destination take them, and passes the progress on to
-//! the client. This node may be either of the two. The data go directly from node to node.
+//! Coordinates a volume move: requests an offer from the source and a copy from the destination, and relays the
+//! progress to the client. This node may be either of the two. The data flow directly between them.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,7 +17,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::mpsc;
 use tokio_util::io::StreamReader;
 
-use super::peer_routes::{self, Offered};
+use super::peer_routes::{self, OfferResponse};
 use crate::error::read_refusal;
 use crate::{Api, ApiError};
 
@@ -26,58 +26,62 @@ use crate::{Api, ApiError};
 const LINES_MAX: usize = 64;
 
 /// Volumes that move together because the same tasks use them.
-pub(crate) struct Route {
-    pub(crate) volumes: BTreeSet<String>,
-    pub(crate) from: NodeId,
-    pub(crate) to: NodeId,
-    /// This node, which directs the move.
-    pub(crate) me: NodeId,
+pub(super) struct MovePlan {
+    pub(super) volumes: BTreeSet<String>,
+    pub(super) from: NodeId,
+    pub(super) to: NodeId,
+    /// This node, which coordinates the move.
+    pub(super) me: NodeId,
 }
 
 impl Api {
     /// Starts a move in the background. Returns a response that streams its progress.
-    pub(crate) fn begin(&self, route: Route) -> Response {
+    pub(super) fn start_move(&self, plan: MovePlan) -> Response {
         let (lines, receiver) = mpsc::channel(LINES_MAX);
         let api = self.clone();
         tokio::spawn(async move {
-            if let Err(error) = api.carry(&route, &lines).await {
+            if let Err(error) = api.run_move(&plan, &lines).await {
                 let failed =
                     MoveProgress { stage: "failed".to_owned(), error: error.message, ..MoveProgress::default() };
                 let _ = lines.send(failed).await;
             }
         });
         let next = |mut receiver: mpsc::Receiver<MoveProgress>| async move {
-            Some((peer_routes::line(&receiver.recv().await?), receiver))
+            Some((peer_routes::progress_line(&receiver.recv().await?), receiver))
         };
         Body::from_stream(stream::unfold(receiver, next).boxed()).into_response()
     }
 
-    /// Moves the volumes of a route. All are copied before the first one changes its node, so that tasks stop only for
+    /// Moves the volumes of a plan. All are copied before the first one changes its node, so that tasks stop only for
     /// the short final copies.
-    async fn carry(&self, route: &Route, lines: &mpsc::Sender<MoveProgress>) -> Result<(), ApiError> {
-        let tickets = try_join_all(route.volumes.iter().map(|volume| self.offer(route, volume))).await?;
+    async fn run_move(&self, plan: &MovePlan, lines: &mpsc::Sender<MoveProgress>) -> Result<(), ApiError> {
+        let tickets = try_join_all(plan.volumes.iter().map(|volume| self.offer_volume(plan, volume))).await?;
         let take = async |(volume, ticket): (&String, &String)| {
-            let taken = self.start_copy(route, volume, ticket, &tickets).await.map_err(|mut error| {
-                error.message = format!("the other node cannot take volume {volume}: {}", error.message);
+            let taken = self.start_copy(plan, volume, ticket, &tickets).await.map_err(|mut error| {
+                error.message = format!("failed to copy volume {volume} to the destination: {}", error.message);
                 error
             })?;
-            follow(taken, lines, "copied").await
+            relay_progress(taken, lines, "copied").await
         };
-        // The volumes wait on their new node as long as somebody listens there.
-        let _listening = try_join_all(route.volumes.iter().zip(&tickets).map(take)).await?;
-        let finish = async |ticket: &String| follow(self.finish(route, ticket).await?, lines, "moved").await.map(drop);
+        // The destination keeps the copies only while these progress streams are open.
+        let _open_streams = try_join_all(plan.volumes.iter().zip(&tickets).map(take)).await?;
+        let finish = async |ticket: &String| {
+            relay_progress(self.finish_move(plan, ticket).await?, lines, "moved").await.map(drop)
+        };
         try_join_all(tickets.iter().map(finish)).await.map(drop)
     }
 
     /// Has the source offer a volume. Returns the ticket of the offer.
-    async fn offer(&self, route: &Route, volume: &str) -> Result<String, ApiError> {
-        if route.from == route.me {
-            return Ok(self.backend.volume_moves().await?.offer(volume, route.to).await?);
+    async fn offer_volume(&self, plan: &MovePlan, volume: &str) -> Result<String, ApiError> {
+        if plan.from == plan.me {
+            return Ok(self.backend.volume_moves().await?.offer(volume, plan.to).await?);
         }
-        let answer = self.post(route.from, format!("/shoal/volumes/{volume}/offer?to={}", route.to), "").await?;
-        let body = axum::body::to_bytes(answer.into_body(), 1024).await;
+        let response =
+            self.post_to_peer(plan.from, format!("/shoal/volumes/{volume}/offer?to={}", plan.to), "").await?;
+        let body = axum::body::to_bytes(response.into_body(), 1024).await;
         let body = body.map_err(|error| ApiError::unavailable(error.to_string()))?;
-        let offered: Offered = serde_json::from_slice(&body).map_err(|error| ApiError::internal(error.to_string()))?;
+        let offered: OfferResponse =
+            serde_json::from_slice(&body).map_err(|error| ApiError::internal(error.to_string()))?;
         peer_routes::check_ticket(&offered.ticket)?;
         Ok(offered.ticket)
     }
@@ -85,42 +89,43 @@ impl Api {
     /// Has the destination copy a volume. It takes the volumes of `all` tickets or none. Returns its progress.
     async fn start_copy(
         &self,
-        route: &Route,
+        plan: &MovePlan,
         volume: &str,
         ticket: &str,
         all: &[String],
     ) -> Result<Response, ApiError> {
-        if route.to == route.me {
+        if plan.to == plan.me {
             let tickets = (ticket.to_owned(), all.iter().cloned().collect());
-            return Ok(peer_routes::lines(
-                self.backend.volume_moves().await?.receive_volume(volume, route.from, tickets).await?,
+            return Ok(peer_routes::progress_response(
+                self.backend.volume_moves().await?.receive_volume(volume, plan.from, tickets).await?,
             ));
         }
-        let from = route.from;
+        let from = plan.from;
         let all = all.join(",");
-        self.post(route.to, format!("/shoal/volumes/{volume}/take?from={from}&ticket={ticket}&with={all}"), "").await
+        self.post_to_peer(plan.to, format!("/shoal/volumes/{volume}/take?from={from}&ticket={ticket}&with={all}"), "")
+            .await
     }
 
     /// Has the destination complete the move of a volume. Returns its progress.
-    async fn finish(&self, route: &Route, ticket: &str) -> Result<Response, ApiError> {
-        if route.to == route.me {
-            return Ok(peer_routes::lines(self.backend.volume_moves().await?.finish(ticket)?));
+    async fn finish_move(&self, plan: &MovePlan, ticket: &str) -> Result<Response, ApiError> {
+        if plan.to == plan.me {
+            return Ok(peer_routes::progress_response(self.backend.volume_moves().await?.finish(ticket)?));
         }
-        self.post(route.to, format!("/shoal/moves/{ticket}/finish"), "").await
+        self.post_to_peer(plan.to, format!("/shoal/moves/{ticket}/finish"), "").await
     }
 
     /// Creates an empty volume on a node, which may be this one, `me`.
-    pub(crate) async fn create_on(&self, me: NodeId, node: NodeId, volume: &str) -> Result<(), ApiError> {
+    pub(super) async fn create_volume_on(&self, me: NodeId, node: NodeId, volume: &str) -> Result<(), ApiError> {
         if node == me {
             self.backend.volumes().await?.create_volume(volume, &VolumeSettings::default()).await?;
             return Ok(());
         }
         let body = serde_json::json!({"Name": volume}).to_string();
-        self.post(node, "/shoal/volumes/create".to_owned(), body).await.map(drop)
+        self.post_to_peer(node, "/shoal/volumes/create".to_owned(), body).await.map(drop)
     }
 
-    /// Sends a request to another node. Fails if the answer is an error.
-    async fn post(&self, node: NodeId, path: String, body: impl Into<Body>) -> Result<Response, ApiError> {
+    /// Sends a request to another node. Fails if the response is an error.
+    async fn post_to_peer(&self, node: NodeId, path: String, body: impl Into<Body>) -> Result<Response, ApiError> {
         let request = Request::builder().method(Method::POST).uri(path).header(header::HOST, "shoal").body(body.into());
         let request = request.map_err(|error| ApiError::internal(error.to_string()))?;
         let response = self.backend.forward(node, request).await?;
@@ -132,12 +137,16 @@ impl Api {
 }
 
 /// Passes the progress that a node reports on to the client, until the move has reached the stage `until`. Fails if the
-/// move fails. The node counts as listened to until the result is dropped.
-async fn follow(answer: Response, lines: &mpsc::Sender<MoveProgress>, until: &str) -> Result<impl Send, ApiError> {
-    let bytes = answer.into_body().into_data_stream().map_err(io::Error::other);
+/// move fails. The stream stays open until the result is dropped.
+async fn relay_progress(
+    response: Response,
+    lines: &mpsc::Sender<MoveProgress>,
+    until: &str,
+) -> Result<impl Send, ApiError> {
+    let bytes = response.into_body().into_data_stream().map_err(io::Error::other);
     let mut progress_lines = BufReader::new(StreamReader::new(bytes)).lines();
     let broken = |error: &dyn std::fmt::Display| {
-        ApiError::unavailable(format!("lost the connection to the node that gets the volume: {error}"))
+        ApiError::unavailable(format!("lost the connection to the destination node: {error}"))
     };
     while let Some(line) = progress_lines.next_line().await.map_err(|error| broken(&error))? {
         let progress: MoveProgress =
@@ -156,5 +165,5 @@ async fn follow(answer: Response, lines: &mpsc::Sender<MoveProgress>, until: &st
             return Ok(progress_lines);
         }
     }
-    Err(broken(&"its answer ended early"))
+    Err(broken(&"its response ended early"))
 }

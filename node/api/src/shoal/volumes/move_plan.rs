@@ -1,5 +1,5 @@
-//! API routes that move volumes to another node, together with the tasks that use them. This module checks and plans a
-//! move, and [`super::move_coordinator`] carries it out.
+//! Validates and plans a move of volumes to another node, together with the tasks that use them.
+//! [`super::move_coordinator`] executes the plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,14 +17,14 @@ use shoal_protocol::units::human_size;
 use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, ServiceId, TaskState, WallTime};
 
-use super::move_coordinator::Route;
+use super::move_coordinator::MovePlan;
 use crate::server::query;
-use crate::snapshot::{NodeState, NodeView, Pick, PickTasks, ServiceView, TaskView, Want};
+use crate::snapshot::{NodeState, NodeView, Selector, ServiceView, SnapshotQuery, TaskSelector, TaskView};
 use crate::{Api, ApiError, Snapshot};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Destination {
+struct MoveRequest {
     /// Name or identifier of the destination.
     to: String,
     /// Name or identifier of the node that has the volume. Needed only if several nodes have one of that name.
@@ -34,37 +34,38 @@ struct Destination {
     leave_data: bool,
 }
 
-/// `POST /shoal/volumes/{name}/move`: moves a volume with the tasks that use it and their other volumes. Answers with
+/// `POST /shoal/volumes/{name}/move`: moves a volume with the tasks that use it and their other volumes. Responds with
 /// the progress, a `MoveProgress` on each line. The move continues if the client disconnects.
-pub(crate) async fn move_volume(
+pub(super) async fn move_volume(
     State(api): State<Api>,
     Path(name): Path<String>,
     body: String,
 ) -> Result<Response, ApiError> {
-    let wanted: Destination = query::body(&body)?;
-    let view = View::read(&api, &wanted.to).await?;
-    let from = view.holder(&name, &wanted.from)?;
-    let route = view.route(view.with_idle([name].into(), from), from)?;
-    api.check_free(&view, &route).await?;
-    Ok(api.begin(route))
+    let request: MoveRequest = query::json_body(&body)?;
+    let view = MovePlanner::read(&api, &request.to).await?;
+    let from = view.source_node(&name, &request.from)?;
+    let plan = view.plan(view.with_idle_service_volumes([name].into(), from), from)?;
+    api.check_name_conflicts(&view, &plan).await?;
+    Ok(api.start_move(plan))
 }
 
 /// `POST /shoal/services/{name}/move`: moves the volumes of a service's tasks that the destination lacks, and the tasks
-/// with them. Answers 204 if there are none. Then an update of the service's placement is enough to move its tasks.
-pub(crate) async fn move_service(
+/// with them. Responds with 204 if there are none. Then an update of the service's placement is enough to move its
+/// tasks.
+pub(super) async fn move_service(
     State(api): State<Api>,
     Path(name): Path<String>,
     body: String,
 ) -> Result<Response, ApiError> {
-    let wanted: Destination = query::body(&body)?;
+    let request: MoveRequest = query::json_body(&body)?;
     let (_, service) = api.service(&name, false).await?;
-    let view = View::read(&api, &wanted.to).await?;
-    view.check_takes(&[&service], Some(service.id))?;
-    let found = view.missing(service.id);
-    if wanted.leave_data {
+    let view = MovePlanner::read(&api, &request.to).await?;
+    view.check_schedulable(&[&service], Some(service.id))?;
+    let found = view.missing_volumes(service.id);
+    if request.leave_data {
         // Tasks start where their volumes are, so the destination needs volumes of these names.
         for volume in found.into_values().flatten().collect::<BTreeSet<String>>() {
-            api.create_on(view.snapshot.me, view.to.id, &volume).await?;
+            api.create_volume_on(view.snapshot.me, view.to.id, &volume).await?;
         }
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
@@ -72,9 +73,9 @@ pub(crate) async fn move_service(
     match (found.next(), found.next()) {
         (None, _) => Ok(StatusCode::NO_CONTENT.into_response()),
         (Some((from, volumes)), None) => {
-            let route = view.route(volumes, from)?;
-            api.check_free(&view, &route).await?;
-            Ok(api.begin(route))
+            let plan = view.plan(volumes, from)?;
+            api.check_name_conflicts(&view, &plan).await?;
+            Ok(api.start_move(plan))
         }
         (Some(_), Some(_)) => Err(ApiError::invalid(format!(
             "the volumes of {name} are on several nodes: move them one by one, with 'shoal volume move'"
@@ -83,33 +84,33 @@ pub(crate) async fn move_service(
 }
 
 /// The state of the cluster before a move, from which the move is checked and planned.
-struct View {
+struct MovePlanner {
     snapshot: Snapshot,
     to: NodeView,
     /// Names of the volumes of each node that answered, by the node's identifier.
     volumes: BTreeMap<String, BTreeSet<String>>,
 }
 
-impl View {
+impl MovePlanner {
     async fn read(api: &Api, to: &str) -> Result<Self, ApiError> {
-        api.as_manager().await?;
+        api.require_manager().await?;
         let (_, to) = api.node(to).await?;
         if to.state != NodeState::Ready {
             return Err(ApiError::unavailable(format!("node {} does not answer", to.hostname())));
         }
-        let tasks = PickTasks::Of { services: Vec::new(), nodes: Vec::new() };
-        let want = Want { nodes: Pick::All, services: Pick::All, tasks, ..Want::default() };
+        let tasks = TaskSelector::Filtered { services: Vec::new(), nodes: Vec::new() };
+        let want = SnapshotQuery { nodes: Selector::All, services: Selector::All, tasks, ..SnapshotQuery::default() };
         let volumes = api.volumes_of_nodes(false, false).await?.into_iter().filter(|node| node.error.is_empty());
         // A volume with mount options has its files on a server, so there is nothing to move.
         let names = |node: NodeVolumes| {
-            let kept = node.volumes.into_iter().filter(|volume| volume.options.is_empty());
-            (node.id, kept.map(|volume| volume.name).collect())
+            let local = node.volumes.into_iter().filter(|volume| volume.options.is_empty());
+            (node.id, local.map(|volume| volume.name).collect())
         };
         Ok(Self { snapshot: api.backend.snapshot(want).await?, to, volumes: volumes.map(names).collect() })
     }
 
     /// Returns whether a node has a volume. For a node that did not answer, its last status decides.
-    fn has(&self, node: &NodeView, volume: &str) -> bool {
+    fn has_volume(&self, node: &NodeView, volume: &str) -> bool {
         match self.volumes.get(&node.id.to_string()) {
             Some(volumes) => volumes.contains(volume),
             None => node.status.as_ref().is_some_and(|status| status.volumes.contains_key(volume)),
@@ -118,9 +119,9 @@ impl View {
 
     /// Returns the node that has a volume. Fails if there is none, if it is the destination, or if there are several
     /// and `from` names none.
-    fn holder(&self, volume: &str, from: &str) -> Result<NodeId, ApiError> {
+    fn source_node(&self, volume: &str, from: &str) -> Result<NodeId, ApiError> {
         let is_named = |node: &&NodeView| from.is_empty() || node.hostname() == from || node.id.to_string() == from;
-        let holders: Vec<&NodeView> = self.snapshot.nodes.iter().filter(|node| self.has(node, volume)).collect();
+        let holders: Vec<&NodeView> = self.snapshot.nodes.iter().filter(|node| self.has_volume(node, volume)).collect();
         let named: Vec<&NodeView> = holders.iter().copied().filter(is_named).collect();
         match named[..] {
             [node] if node.id == self.to.id => {
@@ -138,24 +139,25 @@ impl View {
     }
 
     /// Returns the volumes of a service's tasks that the destination lacks, by the node that has them. A task that
-    /// waits for its data, as after a drain, has no node: its volumes may be on any. One that ends, and has no
-    /// successor yet, tells where they are.
-    fn missing(&self, service: ServiceId) -> BTreeMap<NodeId, BTreeSet<String>> {
+    /// waits for its data, as after a drain, has no node: its volumes may be on any. A stopping task without a
+    /// successor still identifies their node.
+    fn missing_volumes(&self, service: ServiceId) -> BTreeMap<NodeId, BTreeSet<String>> {
         let mut newest: BTreeMap<&SlotName, &TaskView> = BTreeMap::new();
-        let is_wanted = |task: &&TaskView| task.service == service && task.task.desired != TaskState::Remove;
-        for task in self.snapshot.tasks.iter().filter(is_wanted) {
-            let known = newest.entry(&task.slot).or_insert(task);
-            if task.task.created > known.task.created {
-                *known = task;
+        let is_desired = |task: &&TaskView| task.service == service && task.task.desired != TaskState::Remove;
+        for task in self.snapshot.tasks.iter().filter(is_desired) {
+            let current = newest.entry(&task.slot).or_insert(task);
+            if task.task.created > current.task.created {
+                *current = task;
             }
         }
         let mut found: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
-        let goes_on = |task: &&TaskView| task.task.desired == TaskState::Shutdown || !task.state().is_terminal();
-        for task in newest.into_values().filter(goes_on) {
+        let will_continue = |task: &&TaskView| task.task.desired == TaskState::Shutdown || !task.state().is_terminal();
+        for task in newest.into_values().filter(will_continue) {
             let is_home = |node: &&NodeView| node.id != self.to.id && task.task.node.is_none_or(|home| home == node.id);
             for node in self.snapshot.nodes.iter().filter(is_home) {
                 let volumes = self.volumes_on(task, node).unwrap_or_default();
-                let missing = volumes.into_iter().filter(|name| self.has(node, name) && !self.has(&self.to, name));
+                let missing =
+                    volumes.into_iter().filter(|name| self.has_volume(node, name) && !self.has_volume(&self.to, name));
                 found.entry(node.id).or_default().extend(missing);
             }
         }
@@ -164,7 +166,7 @@ impl View {
     }
 
     /// Returns the tasks that use named volumes and have not ended, with the names of their volumes.
-    fn users(&self) -> impl Iterator<Item = (&TaskView, BTreeSet<String>)> {
+    fn tasks_with_volumes(&self) -> impl Iterator<Item = (&TaskView, BTreeSet<String>)> {
         self.snapshot.tasks.iter().filter_map(|task| {
             let node = self.snapshot.nodes.iter().find(|node| Some(node.id) == task.task.node)?;
             let volumes = self.volumes_on(task, node)?;
@@ -181,14 +183,14 @@ impl View {
         let context = TaskContext {
             task_id: task.task.id.to_string(),
             task_name: format!("{}.{}.{}", service.spec.name, task.slot, task.task.id),
-            ..context(service, task.slot, node)
+            ..template_context(service, task.slot, node)
         };
         Some(volume_names(&template.container_spec.mounts, &context))
     }
 
-    /// Fails unless the destination would get one more task of each of these services. The tasks that it has take room,
-    /// except those of the service `replaced`.
-    fn check_takes(&self, services: &[&ServiceView], replaced: Option<ServiceId>) -> Result<(), ApiError> {
+    /// Fails unless one more task of each service can be scheduled on the destination. Its current tasks count against
+    /// its resources, except those of the service `replaced`.
+    fn check_schedulable(&self, services: &[&ServiceView], replaced: Option<ServiceId>) -> Result<(), ApiError> {
         let mut cluster = self.destination(replaced);
         for service in services {
             let template = service.spec.template();
@@ -230,7 +232,7 @@ impl View {
 
     /// Adds the other volumes of services that have no running task now and use one of `volumes`, as far as the
     /// destination lacks them. Their next tasks would wait if only a part of their data was moved.
-    fn with_idle(&self, mut volumes: BTreeSet<String>, from: NodeId) -> BTreeSet<String> {
+    fn with_idle_service_volumes(&self, mut volumes: BTreeSet<String>, from: NodeId) -> BTreeSet<String> {
         let Some(node) = self.snapshot.nodes.iter().find(|node| node.id == from) else { return volumes };
         let is_idle = |service: &&ServiceView| {
             let mut tasks =
@@ -240,13 +242,13 @@ impl View {
         let names = |service: &ServiceView| {
             let slots = self.snapshot.tasks.iter().filter(|task| task.service == service.id).map(|task| task.slot);
             let mounts = &service.spec.task_template.container_spec.mounts;
-            let names = |slot: SlotName| volume_names(mounts, &context(service, slot, node));
+            let names = |slot: SlotName| volume_names(mounts, &template_context(service, slot, node));
             slots.chain([SlotName::Replica(1)]).collect::<BTreeSet<_>>().into_iter().map(names).collect::<Vec<_>>()
         };
         let families: Vec<BTreeSet<String>> = self.snapshot.services.iter().filter(is_idle).flat_map(names).collect();
         loop {
             let related = families.iter().filter(|family| !family.is_disjoint(&volumes)).flatten();
-            let moves = |name: &&String| self.has(node, name) && !self.has(&self.to, name);
+            let moves = |name: &&String| self.has_volume(node, name) && !self.has_volume(&self.to, name);
             let more: Vec<String> = related.filter(moves).filter(|name| !volumes.contains(*name)).cloned().collect();
             if more.is_empty() {
                 return volumes;
@@ -257,9 +259,9 @@ impl View {
 
     /// Adds all other volumes of the tasks that use `volumes`, and checks that all of them can be moved with their
     /// tasks.
-    fn route(&self, mut volumes: BTreeSet<String>, from: NodeId) -> Result<Route, ApiError> {
+    fn plan(&self, mut volumes: BTreeSet<String>, from: NodeId) -> Result<MovePlan, ApiError> {
         let mut moved: Vec<&ServiceView> = Vec::new();
-        let mut users: Vec<_> = self.users().filter(|(task, _)| task.task.node == Some(from)).collect();
+        let mut users: Vec<_> = self.tasks_with_volumes().filter(|(task, _)| task.task.node == Some(from)).collect();
         loop {
             let found = users.iter().position(|(_, others)| !others.is_disjoint(&volumes));
             let Some((task, others)) = found.map(|position| users.swap_remove(position)) else { break };
@@ -281,8 +283,8 @@ impl View {
                 )));
             }
         }
-        self.check_takes(&moved, None)?;
-        Ok(Route { volumes, from, to: self.to.id, me: self.snapshot.me })
+        self.check_schedulable(&moved, None)?;
+        Ok(MovePlan { volumes, from, to: self.to.id, me: self.snapshot.me })
     }
 }
 
@@ -298,7 +300,7 @@ fn describe(node: &NodeVolumes, volume: &PlacedVolume) -> String {
 }
 
 /// Returns the values for the names of a task's volumes on a node, except those that only the task itself has.
-fn context(service: &ServiceView, slot: SlotName, node: &NodeView) -> TaskContext {
+fn template_context(service: &ServiceView, slot: SlotName, node: &NodeView) -> TaskContext {
     let status = node.status.clone().unwrap_or_default();
     TaskContext {
         service_id: service.id.to_string(),
@@ -314,16 +316,16 @@ fn context(service: &ServiceView, slot: SlotName, node: &NodeView) -> TaskContex
 }
 
 impl Api {
-    /// Fails if the destination has volumes of the same names. Nobody but the user can know which ones are needed, so
-    /// the error tells them apart.
-    async fn check_free(&self, view: &View, route: &Route) -> Result<(), ApiError> {
-        let Some(name) = route.volumes.iter().find(|volume| view.has(&view.to, volume)) else { return Ok(()) };
+    /// Fails if the destination has volumes of the same names. Only the user knows which copy is needed, so the error
+    /// describes both.
+    async fn check_name_conflicts(&self, view: &MovePlanner, plan: &MovePlan) -> Result<(), ApiError> {
+        let Some(name) = plan.volumes.iter().find(|volume| view.has_volume(&view.to, volume)) else { return Ok(()) };
         let nodes = self.volumes_of_nodes(true, false).await?;
-        let tell = |node: NodeId| {
+        let describe_on = |node: NodeId| {
             let node = nodes.iter().find(|listed| listed.id == node.to_string())?;
             Some(describe(node, node.volumes.iter().find(|volume| volume.name == *name)?))
         };
-        let found: Vec<String> = [route.from, route.to].into_iter().filter_map(tell).collect();
+        let found: Vec<String> = [plan.from, plan.to].into_iter().filter_map(describe_on).collect();
         Err(ApiError::new(
             StatusCode::CONFLICT,
             format!(

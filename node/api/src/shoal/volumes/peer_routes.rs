@@ -1,4 +1,4 @@
-//! API routes with which nodes move a volume among each other.
+//! The node-to-node routes of a volume move.
 //!
 //! A manager starts the move: it has the source offer the volume, and brings the ticket of the offer to the
 //! destination. The destination then requests the files from the source and presents the ticket. See
@@ -25,9 +25,9 @@ use crate::{Api, ApiError};
 
 /// Longest time between two lines of progress. A line is repeated so that the client can tell a slow move from a dead
 /// node.
-const SAID_AGAIN: Duration = Duration::from_secs(5);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Header of the answer with a volume's files: the number of the copy, as [`shoal_containers::moves::Sources::files`]
+/// Header of the response with a volume's files: the number of the copy, as [`shoal_containers::moves::Sources::files`]
 /// returns it.
 pub const COPY_HEADER: &str = "x-shoal-copy";
 
@@ -45,15 +45,15 @@ impl From<MoveError> for ApiError {
 
 /// Returns the node that sent the request, since a ticket is valid for one node only. Fails for clients that are not
 /// nodes.
-fn asker(peer: Option<Extension<FromPeer>>) -> Result<NodeId, ApiError> {
+fn require_peer(peer: Option<Extension<FromPeer>>) -> Result<NodeId, ApiError> {
     let text = "this request is for other nodes only: use 'shoal volume move'";
     peer.map(|Extension(FromPeer(node, _))| node).ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, text))
 }
 
-/// The answer to an offer. The destination of the move has to present the ticket.
+/// The response to an offer. The destination of the move has to present the ticket.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Offered {
+pub(crate) struct OfferResponse {
     pub(crate) ticket: String,
 }
 
@@ -67,9 +67,9 @@ pub(crate) async fn offer(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<OfferQuery>,
-) -> Result<Json<Offered>, ApiError> {
+) -> Result<Json<OfferResponse>, ApiError> {
     let ticket = api.backend.volume_moves().await?.offer(&name, query.to).await?;
-    Ok(Json(Offered { ticket }))
+    Ok(Json(OfferResponse { ticket }))
 }
 
 #[derive(Debug, Deserialize)]
@@ -83,7 +83,7 @@ pub(crate) struct TakeQuery {
 }
 
 /// `POST /shoal/volumes/{name}/take?from=NODE&ticket=TICKET&with=TICKET,…`: starts to copy a volume to this node. Sent
-/// by managers. Answers with the progress, a [`MoveProgress`] on each line.
+/// by managers. Responds with the progress, a [`MoveProgress`] on each line.
 pub(crate) async fn receive_volume(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -91,7 +91,9 @@ pub(crate) async fn receive_volume(
 ) -> Result<Response, ApiError> {
     let with: BTreeSet<String> = query.with.split(',').filter(|other| !other.is_empty()).map(str::to_owned).collect();
     with.iter().chain([&query.ticket]).try_for_each(|ticket| check_ticket(ticket))?;
-    Ok(lines(api.backend.volume_moves().await?.receive_volume(&name, query.from, (query.ticket, with)).await?))
+    Ok(progress_response(
+        api.backend.volume_moves().await?.receive_volume(&name, query.from, (query.ticket, with)).await?,
+    ))
 }
 
 /// Checks a ticket from another node, as tickets name files.
@@ -103,26 +105,26 @@ pub(crate) fn check_ticket(text: &str) -> Result<(), ApiError> {
 }
 
 /// `POST /shoal/moves/{ticket}/finish`: completes the move of a volume that this node has copied. Sent by managers.
-/// Answers with the progress, as [`receive_volume`] does.
+/// Responds with the progress, as [`receive_volume`] does.
 pub(crate) async fn finish(State(api): State<Api>, Path(ticket): Path<String>) -> Result<Response, ApiError> {
-    Ok(lines(api.backend.volume_moves().await?.finish(&ticket)?))
+    Ok(progress_response(api.backend.volume_moves().await?.finish(&ticket)?))
 }
 
-/// Encodes a step of the progress as a line of an answer.
-pub(crate) fn line(progress: &MoveProgress) -> io::Result<String> {
+/// Encodes a step of the progress as a line of a response.
+pub(crate) fn progress_line(progress: &MoveProgress) -> io::Result<String> {
     Ok(serde_json::to_string(progress)? + "\n")
 }
 
-/// Returns an answer that streams the progress of a volume until it is over.
-pub(crate) fn lines(progress: watch::Receiver<MoveProgress>) -> Response {
+/// Returns a response that streams the progress of a volume until it is over.
+pub(crate) fn progress_response(progress: watch::Receiver<MoveProgress>) -> Response {
     let next = |state: Option<(watch::Receiver<MoveProgress>, bool)>| async move {
         let (mut progress, is_first) = state?;
         // After the timeout the same line is sent again, as a sign that this node is alive.
-        if !is_first && matches!(tokio::time::timeout(SAID_AGAIN, progress.changed()).await, Ok(Err(_))) {
+        if !is_first && matches!(tokio::time::timeout(HEARTBEAT_INTERVAL, progress.changed()).await, Ok(Err(_))) {
             return None; // the job that moves the volume has ended
         }
         let now = progress.borrow_and_update().clone();
-        Some((line(&now), (!now.is_over()).then_some((progress, false))))
+        Some((progress_line(&now), (!now.is_over()).then_some((progress, false))))
     };
     Body::from_stream(stream::unfold(Some((progress, true)), next).boxed()).into_response()
 }
@@ -143,38 +145,38 @@ pub(crate) async fn files(
     peer: Option<Extension<FromPeer>>,
 ) -> Result<Response, ApiError> {
     let (copy, files) =
-        api.backend.volume_moves().await?.files(&ticket, asker(peer)?, query.have, query.last != 0).await?;
+        api.backend.volume_moves().await?.files(&ticket, require_peer(peer)?, query.have, query.last != 0).await?;
     Ok(([(COPY_HEADER, copy.to_string())], Body::from_stream(files)).into_response())
 }
 
 /// `POST /shoal/moves/{ticket}/give`: hands a volume over to the node to which it was offered, which has a complete
 /// copy.
-pub(crate) async fn give(
+pub(crate) async fn hand_over(
     State(api): State<Api>,
     Path(ticket): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<StatusCode, ApiError> {
-    api.backend.volume_moves().await?.give(&ticket, asker(peer)?).await?;
+    api.backend.volume_moves().await?.give(&ticket, require_peer(peer)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `POST /shoal/moves/{ticket}/confirm`: tells that the other node has recorded the volume as its own, so the files
+/// `POST /shoal/moves/{ticket}/confirm`: reports that the other node has recorded the volume as its own, so the files
 /// here can be removed.
 pub(crate) async fn confirm(
     State(api): State<Api>,
     Path(ticket): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<StatusCode, ApiError> {
-    api.backend.volume_moves().await?.confirmed(&ticket, asker(peer)?)?;
+    api.backend.volume_moves().await?.confirmed(&ticket, require_peer(peer)?)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `POST /shoal/moves/{ticket}/decline`: tells that the other node does not take the volume, so the offer ends.
+/// `POST /shoal/moves/{ticket}/decline`: reports that the other node does not take the volume, so the offer ends.
 pub(crate) async fn decline(
     State(api): State<Api>,
     Path(ticket): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<StatusCode, ApiError> {
-    api.backend.volume_moves().await?.declined(&ticket, asker(peer)?)?;
+    api.backend.volume_moves().await?.declined(&ticket, require_peer(peer)?)?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -1,11 +1,11 @@
-//! Finds the tasks that a user may mean by a name.
+//! Looks up tasks by ID, name, slot or container ID.
 
 use std::collections::BTreeSet;
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::{TaskId, TaskState};
 
-use super::{FoundTask, Source};
+use super::{Source, TaskRef};
 use crate::snapshot::TaskView;
 
 /// Shortest prefix of a container's identifier that names its task: the length that listings display.
@@ -13,7 +13,7 @@ const CONTAINER_CHARS_MIN: usize = 12;
 
 /// The kinds of names for a task. An earlier kind takes precedence over the later ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Way {
+enum MatchKind {
     Id,
     Name,
     ContainerId,
@@ -26,14 +26,14 @@ impl Source<'_> {
     ///
     /// The name of a service or slot means its running tasks or, if none runs, the newest task of each slot.
     pub(super) fn named_tasks(&self, wanted: &str) -> Vec<TaskView> {
-        let ways = self.all_tasks().filter_map(|found| Some((self.way(wanted, &found)?, found)));
-        let ways: Vec<(Way, FoundTask<'_>)> = ways.collect();
-        let best = ways.iter().map(|(way, _)| *way).min();
-        let mut found: Vec<FoundTask<'_>> =
-            ways.into_iter().filter(|(way, _)| Some(*way) == best).map(|(_, found)| found).collect();
-        if best == Some(Way::Name) {
-            let up = self.up();
-            let runs = |found: &FoundTask<'_>| self.state_of(found.2, &up) == TaskState::Running;
+        let matches = self.all_tasks().filter_map(|found| Some((self.match_kind(wanted, &found)?, found)));
+        let matches: Vec<(MatchKind, TaskRef<'_>)> = matches.collect();
+        let best = matches.iter().map(|(kind, _)| *kind).min();
+        let mut found: Vec<TaskRef<'_>> =
+            matches.into_iter().filter(|(kind, _)| Some(*kind) == best).map(|(_, found)| found).collect();
+        if best == Some(MatchKind::Name) {
+            let up = self.live_nodes();
+            let runs = |found: &TaskRef<'_>| self.state_of(found.2, &up) == TaskState::Running;
             if found.iter().any(runs) {
                 found.retain(runs);
             }
@@ -41,24 +41,24 @@ impl Source<'_> {
             found.retain(|(service, slot, _)| seen.insert((*service, *slot))); // the newest comes first
         }
         let mut down = Default::default();
-        found.into_iter().map(|found| self.view(found, &mut down)).collect()
+        found.into_iter().map(|found| self.task_view(found, &mut down)).collect()
     }
 
-    fn way(&self, wanted: &str, (service, slot, task): &FoundTask<'_>) -> Option<Way> {
+    fn match_kind(&self, wanted: &str, (service, slot, task): &TaskRef<'_>) -> Option<MatchKind> {
         if wanted.parse() == Ok(task.id) {
-            return Some(Way::Id);
+            return Some(MatchKind::Id);
         }
         let rest = self.store.service_spec(*service).and_then(|spec| wanted.strip_prefix(spec.name.as_str()));
         if rest.is_some_and(|rest| rest.is_empty() || self.is_slot(rest, *slot, task.id)) {
-            return Some(Way::Name);
+            return Some(MatchKind::Name);
         }
         if wanted.len() >= CONTAINER_CHARS_MIN
             && let Some(report) = task.node.and_then(|node| self.store.report(node, task.id))
             && report.container_id.starts_with(wanted)
         {
-            return Some(Way::ContainerId);
+            return Some(MatchKind::ContainerId);
         }
-        (!wanted.is_empty() && task.id.to_string().starts_with(wanted)).then_some(Way::IdPrefix)
+        (!wanted.is_empty() && task.id.to_string().starts_with(wanted)).then_some(MatchKind::IdPrefix)
     }
 
     /// Checks the rest of a name after that of the service: `.SLOT` or `.SLOT.ID`.

@@ -1,8 +1,7 @@
-//! Finds the services that lack tasks, and the reason why: a task has no node, waits for its data, cannot start, or has
+//! Finds under-replicated services, and the reason: a task has no node, waits for its data, cannot start, or has
 //! failed.
 //!
-//! A task that was replaced a moment ago, as in every update, is no reason yet. So a monitor hears nothing of planned
-//! work that goes well.
+//! A task that was just replaced, as in every update, does not count yet. So a successful update triggers no alert.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,29 +12,29 @@ use shoal_protocol::value::{ServiceObject, Slot, SlotTask};
 use shoal_protocol::{NodeId, ServiceId, TaskState, WallTime};
 
 use super::Source;
-use crate::snapshot::{Counts, LackingService};
+use crate::snapshot::{TaskCounts, UnderReplicatedService};
 
-/// Time for which a task may be on its way, without having met with an error, before it counts as missing.
-const STARTING_MAX: Duration = Duration::from_secs(30);
+/// How long a task may take to start, without an error, before it counts as missing.
+const START_GRACE: Duration = Duration::from_secs(30);
 
 /// Time that the managers have to create the tasks of a service after a change.
-const CREATION_MAX: Duration = Duration::from_secs(5);
+const CREATION_GRACE: Duration = Duration::from_secs(5);
 
 impl Source<'_> {
     /// Returns the services that have fewer running tasks than they should, or may lack their data, by identifier.
     /// `now` is the time of day.
-    pub(super) fn lacking(&self, now: WallTime) -> Vec<LackingService> {
-        let up = self.up();
+    pub(super) fn under_replicated(&self, now: WallTime) -> Vec<UnderReplicatedService> {
+        let up = self.live_nodes();
         let copies = self.copies();
-        let lack = |(id, object, spec): (ServiceId, &ServiceObject, &ServiceSpec)| {
-            let reason = self.lack_of(id, object, spec, &up, now).or_else(|| self.unused_copy(spec, &copies))?;
-            let Counts { running, desired, .. } = self.counts(id, object, &spec.mode, &up);
-            Some(LackingService { id, name: spec.name.clone(), running, desired, reason })
+        let shortfall = |(id, object, spec): (ServiceId, &ServiceObject, &ServiceSpec)| {
+            let reason = self.service_reason(id, object, spec, &up, now).or_else(|| self.unused_copy(spec, &copies))?;
+            let TaskCounts { running, desired, .. } = self.counts(id, object, &spec.mode, &up);
+            Some(UnderReplicatedService { id, name: spec.name.clone(), running, desired, reason })
         };
-        self.store.services().filter_map(lack).collect()
+        self.store.services().filter_map(shortfall).collect()
     }
 
-    fn lack_of(
+    fn service_reason(
         &self,
         id: ServiceId,
         object: &ServiceObject,
@@ -45,16 +44,16 @@ impl Source<'_> {
     ) -> Option<String> {
         let slots =
             || self.store.slots(id).filter(|(_, slot)| slot.tasks.iter().any(|task| task.desired != TaskState::Remove));
-        let lack = slots().find_map(|(name, slot)| Some((name, self.lack_of_slot(slot, spec, up, now)?)));
-        let reason = match lack {
+        let shortfall = slots().find_map(|(name, slot)| Some((name, self.slot_reason(slot, spec, up, now)?)));
+        let reason = match shortfall {
             Some((SlotName::Replica(number), reason)) => format!("{}.{number}: {reason}", spec.name),
             Some((SlotName::Node(node), reason)) => format!("on {}: {reason}", self.hostname(node)),
-            None if age(object.updated, now) < CREATION_MAX => return None,
+            None if age(object.updated, now) < CREATION_GRACE => return None,
             None => match spec.mode.kind() {
                 ModeKind::Replicated { replicas } if (slots().count() as u64) < replicas => {
-                    self.why_uncreated(id, spec, up)
+                    self.missing_slots_reason(id, spec, up)
                 }
-                ModeKind::Global if slots().next().is_none() => "no node takes its tasks".to_owned(),
+                ModeKind::Global if slots().next().is_none() => "no node is eligible for its tasks".to_owned(),
                 _ => return None,
             },
         };
@@ -62,7 +61,7 @@ impl Source<'_> {
     }
 
     /// Returns the reason why a service has fewer slots in use than replicas.
-    fn why_uncreated(&self, id: ServiceId, spec: &ServiceSpec, up: &BTreeSet<NodeId>) -> String {
+    fn missing_slots_reason(&self, id: ServiceId, spec: &ServiceSpec, up: &BTreeSet<NodeId>) -> String {
         let removed = self.store.slots(id).flat_map(|(name, slot)| slot.tasks.iter().map(move |task| (name, task)));
         let removed = removed.filter(|(_, task)| task.desired == TaskState::Remove);
         match removed.filter_map(|(name, task)| Some((name, task.node?))).find(|(_, node)| !up.contains(node)) {
@@ -78,13 +77,13 @@ impl Source<'_> {
         }
     }
 
-    /// Returns the reason why no task of a slot runs; `None` if one does, has done its work, or may be on its way.
-    fn lack_of_slot(&self, slot: &Slot, spec: &ServiceSpec, up: &BTreeSet<NodeId>, now: WallTime) -> Option<String> {
+    /// Returns the reason why no task of a slot runs; `None` if one does, has completed, or is still starting.
+    fn slot_reason(&self, slot: &Slot, spec: &ServiceSpec, up: &BTreeSet<NodeId>, now: WallTime) -> Option<String> {
         let state = |task: &SlotTask| self.state_of(task, up);
-        let is_well = |task: &SlotTask| matches!(state(task), TaskState::Running | TaskState::Complete);
+        let is_healthy = |task: &SlotTask| matches!(state(task), TaskState::Running | TaskState::Complete);
         let newest = slot.tasks.first()?;
-        let is_wanted = newest.desired <= TaskState::Running;
-        if slot.current().chain([newest]).any(is_well) || !is_wanted && spec.mode.is_job() {
+        let is_desired = newest.desired <= TaskState::Running;
+        if slot.current().chain([newest]).any(is_healthy) || !is_desired && spec.mode.is_job() {
             return None;
         }
         let report = |task: &SlotTask| task.node.and_then(|node| self.store.report(node, task.id));
@@ -93,15 +92,15 @@ impl Source<'_> {
             let error = report(task).map_or("", |report| &*report.error);
             [&*task.note, error].into_iter().find(|text| !text.is_empty()).map(str::to_owned)
         };
-        // A task that begins again after a failure is likely to fail for the same reason.
-        let before = slot.tasks.get(1).filter(|task| is_wanted && has_failed(task));
-        let reason = Some(newest).filter(|task| is_wanted || has_failed(task)).and_then(reason_of);
+        // A task that restarts after a failure is likely to fail for the same reason.
+        let before = slot.tasks.get(1).filter(|task| is_desired && has_failed(task));
+        let reason = Some(newest).filter(|task| is_desired || has_failed(task)).and_then(reason_of);
         let on = newest.node.map_or_else(String::new, |node| format!(" on {}", self.hostname(node)));
-        let for_long = age(report(newest).map_or(newest.created, |report| report.since), now);
+        let elapsed = age(report(newest).map_or(newest.created, |report| report.since), now);
         reason.or_else(|| before.and_then(reason_of)).or_else(|| match state(newest) {
             TaskState::Orphaned => Some(format!("it ran{on}, which is down")),
             TaskState::Failed | TaskState::Rejected => Some(format!("it has failed{on}")),
-            state => (for_long >= STARTING_MAX).then(|| format!("{}{on} for {} s", state.name(), for_long.as_secs())),
+            state => (elapsed >= START_GRACE).then(|| format!("{}{on} for {} s", state.name(), elapsed.as_secs())),
         })
     }
 }
@@ -128,11 +127,11 @@ mod tests {
         WallTime(NOW.0 - secs * 1_000_000_000)
     }
 
-    /// A task as its slot and its node tell of it, newest first: whether it should run, its note, and its state with
-    /// the seconds since then and an error.
-    type Tracker = (bool, &'static str, Option<(TaskState, u64, &'static str)>);
+    /// A task in a table row: whether it should run, its note, and its reported state with age in seconds and error.
+    /// Slots list the newest task first.
+    type TaskRow = (bool, &'static str, Option<(TaskState, u64, &'static str)>);
 
-    fn lacking(mode: &str, updated: u64, slots: &[&[Tracker]], is_down: bool) -> Vec<(u64, u64, String)> {
+    fn under_replicated(mode: &str, updated: u64, slots: &[&[TaskRow]], is_down: bool) -> Vec<(u64, u64, String)> {
         let mut store = Store::new();
         let mut put = |key: Key, author, value| {
             store.put(key, Stamp { lineage: 0, epoch: 1, seq: 1 }, author, Some(&value)).unwrap();
@@ -157,12 +156,12 @@ mod tests {
         for (number, tasks_of_slot) in (1..).zip(slots) {
             let name = SlotName::Replica(number);
             let mut tasks = Vec::new();
-            for (is_wanted, note, reported) in *tasks_of_slot {
+            for (is_desired, note, reported) in *tasks_of_slot {
                 let id = TaskId(u128::from(number) * 100 + tasks.len() as u128);
                 tasks.push(SlotTask {
                     id,
                     node: reported.map(|_| NODE),
-                    desired: if *is_wanted { TaskState::Running } else { TaskState::Shutdown },
+                    desired: if *is_desired { TaskState::Running } else { TaskState::Shutdown },
                     created: NOW,
                     index: 1,
                     note: (*note).to_owned(),
@@ -190,7 +189,7 @@ mod tests {
         let state = |_| if is_down { NodeState::Down } else { NodeState::Ready };
         let source =
             Source { store: &store, me: NODE, role: Role::Manager, leader: None, rotating: false, state: &state };
-        let found = source.lacking(NOW).into_iter();
+        let found = source.under_replicated(NOW).into_iter();
         found.map(|service| (service.running, service.desired, service.reason)).collect()
     }
 
@@ -199,7 +198,7 @@ mod tests {
         use TaskState::{Complete, Failed, Preparing, Rejected, Running, Shutdown};
         let two = r#""Replicated":{"Replicas":2}"#;
         let one = r#""Replicated":{"Replicas":1}"#;
-        let runs: &[Tracker] = &[(true, "", Some((Running, 60, "")))];
+        let runs: &[TaskRow] = &[(true, "", Some((Running, 60, "")))];
         for (name, mode, slots, want) in [
             ("all run", two, &[runs, runs][..], None),
             ("none is wanted", r#""Replicated":{"Replicas":0}"#, &[], None),
@@ -238,9 +237,9 @@ mod tests {
             ),
             ("a job's turn has not come", r#""ReplicatedJob":{}"#, &[&[(false, "", Some((Shutdown, 60, "")))]], None),
             ("a node has not got one", two, &[runs], Some((1, 2, "the managers have not created all of its tasks"))),
-            ("no node is wanted", r#""Global":{}"#, &[], Some((0, 0, "no node takes its tasks"))),
+            ("no node is wanted", r#""Global":{}"#, &[], Some((0, 0, "no node is eligible for its tasks"))),
         ] {
-            let found = lacking(mode, 60, slots, false).pop();
+            let found = under_replicated(mode, 60, slots, false).pop();
             let found = found.as_ref().map(|(running, desired, reason)| (*running, *desired, reason.as_str()));
             match (found, want) {
                 (Some(found), Some(want)) => {
@@ -249,8 +248,8 @@ mod tests {
                 (found, want) => assert_eq!(found, want, "{name}"),
             }
         }
-        assert_eq!(lacking(two, 1, &[runs], false), [], "it was scaled just now");
-        let lost = lacking(one, 60, &[runs], true);
+        assert_eq!(under_replicated(two, 1, &[runs], false), [], "it was scaled just now");
+        let lost = under_replicated(one, 60, &[runs], true);
         assert_eq!(lost, [(0, 1, "web.1: it ran on n1, which is down".to_owned())]);
     }
 }

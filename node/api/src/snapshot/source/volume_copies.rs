@@ -1,5 +1,4 @@
-//! Finds data that a user has to look after: volumes of one name on several nodes, and services that would start
-//! without their data.
+//! Finds data at risk: copies of a volume on several nodes, and services that would restart without their volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,13 +11,13 @@ use shoal_protocol::{Level, NodeId, ServiceId};
 use super::Source;
 
 /// Upper bound on the services that one note names.
-const NAMED_MAX: usize = 20;
+const LISTED_MAX: usize = 20;
 
 /// The nodes that have a volume, and the services that mount it there.
 pub(super) type Copies<'a> = BTreeMap<NodeId, BTreeSet<&'a str>>;
 
 impl Source<'_> {
-    /// Returns the volumes that are on several nodes, although a service writes to them and means one by that name.
+    /// Returns the volumes that exist on several nodes, although a service writes to them as one shared volume.
     pub(super) fn copies(&self) -> BTreeMap<&str, Copies<'_>> {
         let is_cache =
             |spec: &ServiceSpec| OnNodeLoss::in_force(&spec.labels, true).patience(true) == Some(Duration::ZERO);
@@ -28,7 +27,7 @@ impl Source<'_> {
         let mut copies: BTreeMap<&str, Copies<'_>> = written.map(|mount| (&*mount.source, Copies::new())).collect();
         for (id, _, _) in self.store.nodes() {
             let volumes = self.store.node_status(id).into_iter().flat_map(|status| &status.volumes);
-            // One that moves is on two nodes for a moment.
+            // Skip a volume that is moving away, as it is briefly on two nodes.
             for (name, _) in volumes.filter(|(_, goes_to)| goes_to.is_none_or(|to| to == id)) {
                 copies.get_mut(name.as_str()).map(|nodes| nodes.insert(id, BTreeSet::new()));
             }
@@ -37,7 +36,7 @@ impl Source<'_> {
         for (id, _, spec) in self.store.services() {
             for mount in spec.common_mounts() {
                 let Some(nodes) = copies.get_mut(&*mount.source) else { continue };
-                for node in self.wanted_tasks(id).filter_map(|task| task.node) {
+                for node in self.desired_tasks(id).filter_map(|task| task.node) {
                     nodes.get_mut(&node).map(|users| users.insert(&spec.name));
                 }
             }
@@ -61,19 +60,19 @@ impl Source<'_> {
 
     /// Returns the notes of `status` about data.
     pub(super) fn data_notes(&self) -> Vec<String> {
-        let tell = |(name, nodes): (&str, Copies<'_>)| {
-            let place = |(id, users): (NodeId, BTreeSet<&str>)| {
+        let note = |(name, nodes): (&str, Copies<'_>)| {
+            let location = |(id, users): (NodeId, BTreeSet<&str>)| {
                 let users = if users.is_empty() { "unused".to_owned() } else { Vec::from_iter(users).join(", ") };
                 format!("{} ({users})", self.hostname(id))
             };
-            let places: Vec<String> = nodes.into_iter().map(place).collect();
-            format!("several nodes have a volume {name}, each with files of its own: {}", places.join(", "))
+            let locations: Vec<String> = nodes.into_iter().map(location).collect();
+            format!("several nodes have a volume {name}, each with files of its own: {}", locations.join(", "))
         };
-        self.copies().into_iter().map(tell).chain(self.at_risk()).collect()
+        self.copies().into_iter().map(note).chain(self.data_loss_note()).collect()
     }
 
     /// Names the services that would start without their data, in a cluster whose operator has chosen no rule yet.
-    fn at_risk(&self) -> Option<String> {
+    fn data_loss_note(&self) -> Option<String> {
         self.store.cluster().filter(|cluster| cluster.shown().on_node_loss.is_empty())?;
         let has_data = |task: &SlotTask| {
             task.node.and_then(|node| self.store.report(node, task.id)).is_some_and(|report| report.keeps_data)
@@ -81,22 +80,22 @@ impl Source<'_> {
         let moves =
             |spec: &ServiceSpec| matches!(spec.mode.kind(), ModeKind::Replicated { .. }) && !is_chosen(&spec.labels);
         let services =
-            self.store.services().filter(|(id, _, spec)| moves(spec) && self.wanted_tasks(*id).any(has_data));
+            self.store.services().filter(|(id, _, spec)| moves(spec) && self.desired_tasks(*id).any(has_data));
         let names: BTreeSet<&str> = services.map(|(_, _, spec)| spec.name.as_str()).collect();
         let more =
-            names.len().checked_sub(NAMED_MAX + 1).map_or_else(String::new, |more| format!(" and {} more", more + 1));
-        let names = Vec::from_iter(names.into_iter().take(NAMED_MAX)).join(", ");
+            names.len().checked_sub(LISTED_MAX + 1).map_or_else(String::new, |more| format!(" and {} more", more + 1));
+        let names = Vec::from_iter(names.into_iter().take(LISTED_MAX)).join(", ");
         let when = if self.store.level() < Level::DATA_RULES { "after 'shoal upgrade finish', " } else { "" };
         (!names.is_empty()).then(|| {
             format!(
                 "these services start without their data if their node is away for {} s: {names}{more}; {when}'shoal \
-                 swarm update --on-node-loss wait' has them wait",
+                 swarm update --on-node-loss wait' makes them wait",
                 PATIENCE_WITH_DATA.as_secs()
             )
         })
     }
 
-    fn wanted_tasks(&self, service: ServiceId) -> impl Iterator<Item = &SlotTask> {
+    fn desired_tasks(&self, service: ServiceId) -> impl Iterator<Item = &SlotTask> {
         self.store.slots(service).flat_map(|(_, slot)| slot.current())
     }
 }

@@ -11,7 +11,7 @@ use crate::ApiError;
 
 /// The outcome of a request to change settings.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Wanted {
+pub(super) struct SettingsUpdate {
     /// The effective settings, with the requested changes.
     pub(super) settings: ClusterSettings,
     /// The settings that are only displayed, with the requested changes.
@@ -21,7 +21,7 @@ pub(super) struct Wanted {
 }
 
 /// Applies the settings that a client sent to those of a cluster.
-pub(super) fn read(sent: &ClusterSpec, cluster: &ClusterObject) -> Result<Wanted, ApiError> {
+pub(super) fn apply(sent: &ClusterSpec, cluster: &ClusterObject) -> Result<SettingsUpdate, ApiError> {
     sent.check()?;
     let mut settings = cluster.settings.clone();
     let mut shown = cluster.shown();
@@ -45,7 +45,7 @@ pub(super) fn read(sent: &ClusterSpec, cluster: &ClusterObject) -> Result<Wanted
         .orchestration
         .task_history_retention_limit
         .take_if(|limit| u64::try_from(*limit) == Ok(settings.task_history));
-    Ok(Wanted { settings, shown, rotates_root })
+    Ok(SettingsUpdate { settings, shown, rotates_root })
 }
 
 /// Returns the stored form of the settings that are only displayed.
@@ -64,14 +64,14 @@ mod tests {
     use shoal_protocol::{ClusterId, NodeId, WallTime};
 
     use super::*;
-    use crate::render;
+    use crate::render::swarm::swarm_spec;
 
     fn cluster() -> ClusterObject {
         ClusterObject::first(ClusterId(1), NodeId(1), String::new(), Vec::new(), WallTime(0))
     }
 
-    fn wanted(spec: &Value, cluster: &ClusterObject) -> Result<Wanted, ApiError> {
-        read(&shoal_protocol::json::read_value(spec.clone()).unwrap(), cluster)
+    fn apply_json(spec: &Value, cluster: &ClusterObject) -> Result<SettingsUpdate, ApiError> {
+        apply(&shoal_protocol::json::read_value(spec.clone()).unwrap(), cluster)
     }
 
     #[test]
@@ -85,15 +85,15 @@ mod tests {
         let shown = r#"{"Labels":{"a":"b"},"Raft":{"SnapshotInterval":7},"CAConfig":{"ForceRotate":3}}"#.to_owned();
         for cluster in [cluster(), ClusterObject { settings, lock: 1, shown, ..cluster() }] {
             for spec in [
-                json!(render::spec_of_swarm(&cluster)),
+                json!(swarm_spec(&cluster)),
                 json!({}),
                 json!({"Name": "default", "Raft": {"ElectionTick": 0}, "Labels": null, "Orchestration": {}, "Novelty": 1}),
                 json!({"CAConfig": {"NodeCertExpiry": 0, "ExternalCAs": null, "SigningCACert": "", "ForceRotate": 0}}),
             ] {
-                let got = wanted(&spec, &cluster).unwrap();
+                let got = apply_json(&spec, &cluster).unwrap();
                 assert_eq!((&got.settings, got.rotates_root), (&cluster.settings, false), "{spec}");
-                let before = render::spec_of_swarm(&cluster);
-                let after = render::spec_of_swarm(&ClusterObject { shown: to_json(&got.shown), ..cluster.clone() });
+                let before = swarm_spec(&cluster);
+                let after = swarm_spec(&ClusterObject { shown: to_json(&got.shown), ..cluster.clone() });
                 assert_eq!(after, before, "{spec}");
             }
         }
@@ -108,20 +108,17 @@ mod tests {
             (json!({"Orchestration": {"TaskHistoryRetentionLimit": -1}}), 20, false),
             (json!({"EncryptionConfig": {"AutoLockManagers": true}}), 5, true),
         ] {
-            let got = wanted(&spec, &cluster()).unwrap();
+            let got = apply_json(&spec, &cluster()).unwrap();
             assert_eq!((got.settings.task_history, got.settings.auto_lock), (history, lock), "{spec}");
-            let shown = json!(render::spec_of_swarm(&ClusterObject {
-                settings: got.settings,
-                shown: to_json(&got.shown),
-                ..cluster()
-            }));
-            let said = &spec["Orchestration"]["TaskHistoryRetentionLimit"];
-            assert!(said.is_null() || *said == shown["Orchestration"]["TaskHistoryRetentionLimit"], "{shown}");
+            let shown =
+                json!(swarm_spec(&ClusterObject { settings: got.settings, shown: to_json(&got.shown), ..cluster() }));
+            let sent = &spec["Orchestration"]["TaskHistoryRetentionLimit"];
+            assert!(sent.is_null() || *sent == shown["Orchestration"]["TaskHistoryRetentionLimit"], "{shown}");
         }
         let labelled = ClusterObject { shown: r#"{"Labels":{"a":"b"}}"#.to_owned(), ..cluster() };
         for (spec, labels) in [(json!({"Labels": {}}), json!({})), (json!({"Labels": {"c": ""}}), json!({"c": ""}))] {
-            let shown = to_json(&wanted(&spec, &labelled).unwrap().shown);
-            let shown = json!(render::spec_of_swarm(&ClusterObject { shown, ..cluster() }));
+            let shown = to_json(&apply_json(&spec, &labelled).unwrap().shown);
+            let shown = json!(swarm_spec(&ClusterObject { shown, ..cluster() }));
             assert_eq!(shown["Labels"], labels);
         }
         for (spec, word) in [
@@ -129,19 +126,19 @@ mod tests {
             (json!({"Name": "other"}), "modification of cluster name is not allowed"),
             (json!({"CAConfig": {"SigningCACert": "-----BEGIN"}}), "--ca-cert"),
         ] {
-            let error = wanted(&spec, &cluster()).unwrap_err();
+            let error = apply_json(&spec, &cluster()).unwrap_err();
             assert!(error.status == 400 && error.message.contains(word), "{spec}: {error}");
         }
     }
 
     #[test]
-    fn another_root_is_wanted_by_another_number_than_the_last() {
+    fn a_changed_force_rotate_rotates_the_root() {
         let shown = r#"{"CAConfig":{"ForceRotate":2}}"#;
         for (shown, number, want) in
             [("", 0, false), ("", 1, true), (shown, 2, false), (shown, 0, false), (shown, 3, true)]
         {
             let cluster = ClusterObject { shown: shown.to_owned(), ..cluster() };
-            let got = wanted(&json!({"CAConfig": {"ForceRotate": number}}), &cluster).unwrap();
+            let got = apply_json(&json!({"CAConfig": {"ForceRotate": number}}), &cluster).unwrap();
             assert_eq!(got.rotates_root, want, "{shown} {number}");
         }
     }

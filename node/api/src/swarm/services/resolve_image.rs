@@ -1,8 +1,7 @@
 //! Resolves the tag of a service's image when the service is written, so that all of its tasks run the same image, and
 //! a new one under the same tag is a change like any other.
 //!
-//! Docker's client does this for images of a registry, unless it is told not to. For those that were loaded, only the
-//! nodes know.
+//! Docker's client does this by default for registry images. Images from `docker load` are known only to the nodes.
 
 use std::time::Duration;
 
@@ -19,13 +18,14 @@ use shoal_protocol::{Level, ServiceId};
 use tokio::time::timeout;
 
 use self::decision::{NodeImage, Step, TaggedImage};
-use crate::server::fan_out::{NODES_AT_ONCE, nodes_to_ask, query_node};
-use crate::snapshot::{NodeState, NodeView, Want};
+use crate::local::registry::distribution_request;
+use crate::server::fan_out::{CONCURRENT_NODES_MAX, query_node, target_nodes};
+use crate::snapshot::{NodeState, NodeView, SnapshotQuery};
 use crate::{Api, ApiError};
 
 mod decision;
 
-/// Time limits for the answers of a node and of a registry. A user waits for them with each deployment.
+/// Timeouts for the queries of a node and of a registry. They are short, as every deployment waits for them.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -35,7 +35,7 @@ pub(crate) struct TaggedQuery {
     service: String,
 }
 
-/// `GET /shoal/tagged`, which managers ask of other nodes.
+/// `GET /shoal/tagged`: returns this node's image for a tag. Sent by managers.
 pub(crate) async fn tagged(
     State(api): State<Api>,
     Query(query): Query<TaggedQuery>,
@@ -64,37 +64,39 @@ impl Api {
         auth: Option<&RegistryAuth>,
     ) -> Result<Option<String>, ApiError> {
         let Some(lookup) = decision::prepare(spec, previous, requested) else { return Ok(None) };
-        if self.backend.snapshot(Want::default()).await?.level < Level::RESOLVED_IMAGES {
+        if self.backend.snapshot(SnapshotQuery::default()).await?.level < Level::RESOLVED_IMAGES {
             return Ok(None);
         }
         let resolution = match lookup.on_node_images(&self.node_images(&lookup.tag, id).await?) {
             Step::Done(resolution) => resolution,
             Step::QueryRegistry => {
                 let digest = timeout(REGISTRY_TIMEOUT, self.registry_digest(&lookup.tag, auth)).await;
-                lookup.on_registry_digest(digest.unwrap_or_else(|_| Err(ApiError::unavailable("no answer in time"))))
+                lookup.on_registry_digest(
+                    digest.unwrap_or_else(|_| Err(ApiError::unavailable("timed out waiting for a response"))),
+                )
             }
         };
         spec.task_template.container_spec.resolved_images = resolution.images;
         Ok(resolution.warning)
     }
 
-    /// Asks this node and others what they have under a tag. This node's answer comes first.
+    /// Queries the ready nodes for their image under a tag. This node comes first.
     async fn node_images(&self, tag: &str, service: ServiceId) -> Result<Vec<NodeImage>, ApiError> {
-        let mut nodes = nodes_to_ask(self, false).await?;
+        let mut nodes = target_nodes(self, false).await?;
         nodes.retain(|(node, is_me)| *is_me || node.state == NodeState::Ready);
         nodes.sort_by_key(|(_, is_me)| !is_me);
         // References consist of characters that need no escaping.
         let path = format!("/shoal/tagged?tag={tag}&service={service}");
-        let ask = async |(node, is_me): (NodeView, bool)| {
-            let asked = async {
+        let query = async |(node, is_me): (NodeView, bool)| {
+            let response = async {
                 if is_me { self.local_tagged_image(tag, service).await } else { query_node(self, &node, &path).await }
             };
-            let tagged = timeout(NODE_TIMEOUT, asked).await.ok()?.ok()?;
+            let tagged = timeout(NODE_TIMEOUT, response).await.ok()?.ok()?;
             let status = node.status?;
             let engine = if status.has_engine() { status.engine } else { String::new() };
             Some(NodeImage { hostname: status.hostname, platform: (status.architecture, engine), tagged })
         };
-        Ok(join_all(nodes.into_iter().take(NODES_AT_ONCE).map(ask)).await.into_iter().flatten().collect())
+        Ok(join_all(nodes.into_iter().take(CONCURRENT_NODES_MAX).map(query)).await.into_iter().flatten().collect())
     }
 
     async fn local_tagged_image(&self, tag: &str, service: ServiceId) -> Result<TaggedImage, ApiError> {
@@ -115,7 +117,9 @@ impl Api {
             return Ok(ids.map(str::to_owned).collect());
         }
         let mut containers = self.backend.inventory().await?.containers(false).await?;
-        containers.retain(|own| own.plan.service == service && matches!(own.state, ContainerState::Running { .. }));
+        containers.retain(|container| {
+            container.plan.service == service && matches!(container.state, ContainerState::Running { .. })
+        });
         Ok(containers.into_iter().map(|container| container.image_id).collect())
     }
 
@@ -123,7 +127,7 @@ impl Api {
         let Some(engine) = self.backend.engine() else {
             return Ok(self.backend.inventory().await?.resolve(tag, auth).await?.descriptor.digest);
         };
-        let answer = engine.pass_for_value(crate::local::registry::question(tag, auth)?).await?;
-        Ok(answer["Descriptor"]["digest"].as_str().unwrap_or_default().to_owned())
+        let response = engine.forward_for_json(distribution_request(tag, auth)?).await?;
+        Ok(response["Descriptor"]["digest"].as_str().unwrap_or_default().to_owned())
     }
 }

@@ -9,38 +9,38 @@ use shoal_protocol::TaskState;
 use shoal_protocol::spec::validate::read_template;
 
 use super::proxy;
-use crate::local::containers::attach::{AttachQuery, WATCHER_STALL_MAX, attach, resize};
-use crate::server::query::query_of;
-use crate::server::relay::StallMax;
+use crate::local::containers::attach::{AttachQuery, OBSERVER_WRITE_TIMEOUT, attach, resize};
+use crate::server::query::parse_query;
+use crate::server::relay::WriteTimeout;
 use crate::snapshot::TaskView;
 use crate::{Api, ApiError};
 
 /// `POST /tasks/{id}/attach` and `POST /tasks/{id}/resize`.
-pub(crate) async fn of_task(
+pub(super) async fn attach_or_resize(
     State(api): State<Api>,
     Path(task): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    proxy::answer(&api, &task, request, |name, task, request| of_own_task(api.clone(), name, task, request)).await
+    proxy::dispatch(&api, &task, request, |name, task, request| handle_locally(api.clone(), name, task, request)).await
 }
 
-async fn of_own_task(api: Api, name: String, task: TaskView, mut request: Request) -> Result<Response, ApiError> {
+async fn handle_locally(api: Api, name: String, task: TaskView, mut request: Request) -> Result<Response, ApiError> {
     let template = task.task.template.json().and_then(|json| read_template(json).ok());
     let is_awaited = template.is_some_and(|template| template.container_spec.awaits_client())
-        && query_of::<AttachQuery>(&request)?.wish().from_start;
+        && parse_query::<AttachQuery>(&request)?.options().from_start;
     if !is_awaited {
-        request.extensions_mut().insert(StallMax(WATCHER_STALL_MAX));
+        request.extensions_mut().insert(WriteTimeout(OBSERVER_WRITE_TIMEOUT));
     }
-    // An engine starts such a container only when its client is attached. It would also wait for the next start of one
-    // that has ended.
+    // With Docker Engine, a container that awaits its client starts only after the attach. Exited containers are
+    // excluded, as the engine would wait for their next start.
     let is_due = is_awaited && task.state() == TaskState::Starting && api.backend.engine().is_some();
-    let container = proxy::container(&task).filter(|_| is_due || task.state() == TaskState::Running);
+    let container = proxy::container_id(&task).filter(|_| is_due || task.state() == TaskState::Running);
     let container = container.ok_or_else(|| proxy::not_running(&name, &task))?;
     let is_resize = request.uri().path().ends_with("/resize");
     match api.backend.engine() {
         Some(engine) => {
             let path = format!("/containers/{container}/{}", if is_resize { "resize" } else { "attach" });
-            engine.pass(proxy::redirect(request, &path)?).await
+            engine.forward(proxy::with_path(request, &path)?).await
         }
         None if is_resize => resize(State(api), Path(container), request).await,
         None => attach(State(api), Path(container), request).await,

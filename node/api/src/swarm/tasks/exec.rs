@@ -14,61 +14,63 @@ use crate::local::exec;
 use crate::snapshot::TaskView;
 use crate::{Api, ApiError};
 
-/// The calls about a program in a container.
+/// The exec operations.
 enum Call {
-    /// Creates a program.
+    /// Creates an exec instance.
     Create,
-    /// Starts the program with this identifier, which creating it returned.
+    /// Starts the exec instance with this ID.
     Start(String),
-    /// Resizes the program's terminal.
+    /// Resizes the instance's terminal.
     Resize(String),
-    /// Returns the state of the program.
+    /// Returns the state of the instance.
     Inspect(String),
 }
 
 /// `POST /tasks/{id}/exec`.
-pub(crate) async fn create(
+pub(super) async fn create(
     State(api): State<Api>,
     Path(task): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    answer(api, &task, Call::Create, request).await
+    dispatch(api, &task, Call::Create, request).await
 }
 
 /// `POST /tasks/{id}/exec/{exec}/start`.
-pub(crate) async fn start(
+pub(super) async fn start(
     State(api): State<Api>,
     Path((task, exec)): Path<(String, String)>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    answer(api, &task, Call::Start(exec), request).await
+    dispatch(api, &task, Call::Start(exec), request).await
 }
 
 /// `POST /tasks/{id}/exec/{exec}/resize`.
-pub(crate) async fn resize(
+pub(super) async fn resize(
     State(api): State<Api>,
     Path((task, exec)): Path<(String, String)>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    answer(api, &task, Call::Resize(exec), request).await
+    dispatch(api, &task, Call::Resize(exec), request).await
 }
 
 /// `GET /tasks/{id}/exec/{exec}/json`.
-pub(crate) async fn inspect(
+pub(super) async fn inspect(
     State(api): State<Api>,
     Path((task, exec)): Path<(String, String)>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    answer(api, &task, Call::Inspect(exec), request).await
+    dispatch(api, &task, Call::Inspect(exec), request).await
 }
 
-async fn answer(api: Api, wanted: &str, call: Call, request: Request) -> Result<Response, ApiError> {
-    proxy::answer(&api, wanted, request, |name, task, request| answer_here(api.clone(), name, task, call, request))
-        .await
+async fn dispatch(api: Api, task_name: &str, call: Call, request: Request) -> Result<Response, ApiError> {
+    proxy::dispatch(&api, task_name, request, |name, task, request| {
+        handle_locally(api.clone(), name, task, call, request)
+    })
+    .await
 }
 
 /// Answers for a task of this node, as for its container.
-async fn answer_here(
+async fn handle_locally(
     api: Api,
     name: String,
     task: TaskView,
@@ -79,11 +81,11 @@ async fn answer_here(
     let container = match container {
         Some(container) if task.state() == TaskState::Running => container,
         _ if matches!(call, Call::Create) => return Err(proxy::not_running(&name, &task)),
-        // A program is remembered for a while after its container is gone.
+        // An exec instance is retained for a while after its container is gone.
         _ => String::new(),
     };
     if let Some(engine) = api.backend.engine() {
-        return engine.pass(proxy::redirect(request, &call.path_at_engine(&container)?)?).await;
+        return engine.forward(proxy::with_path(request, &call.engine_path(&container)?)?).await;
     }
     let client = request.extensions_mut().remove::<OnUpgrade>().map(Extension);
     let uri = request.uri().clone();
@@ -104,10 +106,10 @@ async fn answer_here(
 
 impl Call {
     /// Returns the engine's path for the call. Refuses identifiers that could span several segments of a path.
-    fn path_at_engine(&self, container: &str) -> Result<String, ApiError> {
+    fn engine_path(&self, container: &str) -> Result<String, ApiError> {
         let path = |before: &str, id: &str, what: &str| {
             let is_id = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
-            is_id.then(|| format!("{before}/{id}/{what}")).ok_or_else(|| exec::instances::missing(id))
+            is_id.then(|| format!("{before}/{id}/{what}")).ok_or_else(|| exec::instances::not_found(id))
         };
         match self {
             Self::Create => path("/containers", container, "exec"),
@@ -125,13 +127,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_engine_is_asked_for_nothing_but_programs() {
-        let exec = |id: &str| Call::Start(id.to_owned()).path_at_engine("");
+    fn ids_cannot_escape_the_exec_paths() {
+        let exec = |id: &str| Call::Start(id.to_owned()).engine_path("");
         assert_eq!(exec("ab12").unwrap(), "/exec/ab12/start");
-        assert_eq!(Call::Create.path_at_engine("c0").unwrap(), "/containers/c0/exec");
+        assert_eq!(Call::Create.engine_path("c0").unwrap(), "/containers/c0/exec");
         for id in ["", "..", "a/b", "a?b", "../swarm/init#", "a%2fb"] {
             assert_eq!(exec(id).unwrap_err().status, StatusCode::NOT_FOUND, "{id}");
-            assert!(Call::Create.path_at_engine(id).is_err(), "{id}");
+            assert!(Call::Create.engine_path(id).is_err(), "{id}");
         }
     }
 }

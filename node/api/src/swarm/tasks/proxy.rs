@@ -1,4 +1,4 @@
-//! Brings a request for the inside of a task to the task's node.
+//! Proxies an exec, attach or copy request to the node that runs the task.
 //!
 //! A manager forwards it to that node, which accepts such calls from managers only. So a user of a worker's API reaches
 //! the tasks of that worker and no others.
@@ -11,28 +11,28 @@ use shoal_protocol::NodeId;
 use shoal_protocol::token::Role;
 
 use crate::server::caller::FromPeer;
-use crate::server::relay::{Client, outgoing, remove_hop_by_hop};
+use crate::server::relay::{PendingUpgrade, remove_hop_by_hop, upstream_request};
 use crate::snapshot::TaskView;
 use crate::{Api, ApiError};
 
-/// Answers a request for the task `wanted`. If it is on this node, `here` does, with the task's name.
-pub(crate) async fn answer<F>(
+/// Forwards a request to the task's node or, if that is this node, calls `local` with the task and its name.
+pub(super) async fn dispatch<F>(
     api: &Api,
-    wanted: &str,
+    name_or_id: &str,
     request: Request,
-    here: impl FnOnce(String, TaskView, Request) -> F,
+    local: impl FnOnce(String, TaskView, Request) -> F,
 ) -> Result<Response, ApiError>
 where
     F: Future<Output = Result<Response, ApiError>>,
 {
-    let (snapshot, task) = api.task(wanted).await?;
-    let name = snapshot.name_of(&task);
+    let (snapshot, task) = api.task(name_or_id).await?;
+    let name = snapshot.task_name(&task);
     let Some(node) = task.task.node else { return Err(not_running(&name, &task)) };
     if node == snapshot.me {
-        return here(name, task, request).await;
+        return local(name, task, request).await;
     }
     if request.extensions().get::<FromPeer>().is_some() {
-        return Err(ApiError::not_found("task", wanted));
+        return Err(ApiError::not_found("task", name_or_id));
     }
     if snapshot.role != Role::Manager {
         let hostname = &task.hostname;
@@ -41,36 +41,37 @@ where
         );
         return Err(ApiError::new(StatusCode::FORBIDDEN, text));
     }
-    pass_on(api, node, request).await
+    forward(api, node, request).await
 }
 
-/// Returns the ID of a task's container, if it has one that can be part of a path.
-pub(crate) fn container(task: &TaskView) -> Option<String> {
+/// Returns the ID of a task's container, if it has one that is safe in a URL path.
+pub(super) fn container_id(task: &TaskView) -> Option<String> {
     let container = task.report.as_ref().map(|report| report.container_id.clone());
     container.filter(|id| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric()))
 }
 
-pub(crate) fn not_running(name: &str, task: &TaskView) -> ApiError {
+pub(super) fn not_running(name: &str, task: &TaskView) -> ApiError {
     ApiError::new(StatusCode::CONFLICT, format!("task {name} is not running: it is {}", task.state().name()))
 }
 
-/// Gives a request another path, and leaves its query.
-pub(crate) fn redirect(mut request: Request, path: &str) -> Result<Request, ApiError> {
+/// Replaces the path of a request, and keeps its query.
+pub(super) fn with_path(mut request: Request, path: &str) -> Result<Request, ApiError> {
     let query = request.uri().query().map_or_else(String::new, |query| format!("?{query}"));
     *request.uri_mut() = format!("{path}{query}").parse().map_err(|_| ApiError::invalid("the path is malformed"))?;
     Ok(request)
 }
 
-/// Forwards a request to the task's node and joins the two connections if they are upgraded.
-async fn pass_on(api: &Api, node: NodeId, mut request: Request) -> Result<Response, ApiError> {
-    let client = Client::from_request(&mut request);
-    let mut response = api.backend.forward(node, outgoing(request)?).await?;
+/// Forwards a request to the task's node and splices the two connections if they are upgraded.
+async fn forward(api: &Api, node: NodeId, mut request: Request) -> Result<Response, ApiError> {
+    let client = PendingUpgrade::from_request(&mut request);
+    let mut response = api.backend.forward(node, upstream_request(request)?).await?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         remove_hop_by_hop(response.headers_mut());
         return Ok(response);
     }
-    let client = client
-        .ok_or_else(|| ApiError::new(StatusCode::BAD_GATEWAY, "the node switched protocols without being asked"))?;
-    client.join(&mut response, ());
+    let client = client.ok_or_else(|| {
+        ApiError::new(StatusCode::BAD_GATEWAY, "the node switched protocols without an upgrade request")
+    })?;
+    client.splice(&mut response, ());
     Ok(response.map(|_| Body::empty()))
 }

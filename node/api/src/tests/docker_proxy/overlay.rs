@@ -7,16 +7,16 @@ use tokio::net::UnixListener;
 use crate::tests::*;
 
 /// The requests that the engine received: paths and bodies.
-type Told = Arc<Mutex<Vec<(String, Value)>>>;
+type RecordedRequests = Arc<Mutex<Vec<(String, Value)>>>;
 
-async fn answer(State(told): State<Told>, request: Request) -> Response {
+async fn respond(State(recorded): State<RecordedRequests>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let path = parts.uri.path().to_owned();
     if parts.method == Method::GET {
         return match path.as_str() {
             "/containers/c1/json" => {
-                let made = told.lock().unwrap().first().unwrap().1["NetworkingConfig"]["EndpointsConfig"].clone();
-                Json(json!({"NetworkSettings": {"Networks": made}, "Id": "c1"})).into_response()
+                let created = recorded.lock().first().unwrap().1["NetworkingConfig"]["EndpointsConfig"].clone();
+                Json(json!({"NetworkSettings": {"Networks": created}, "Id": "c1"})).into_response()
             }
             "/containers/cc/json" => {
                 let networks = json!({"NetworkSettings": {"Networks": {"bridge": {}}}, "Id": "c0"});
@@ -31,37 +31,37 @@ async fn answer(State(told): State<Told>, request: Request) -> Response {
         let network = &body["HostConfig"]["NetworkMode"];
         (StatusCode::NOT_FOUND, Json(json!({"message": format!("no image for {network}")})))
     });
-    told.lock().unwrap().push((path, body));
+    recorded.lock().push((path, body));
     refusal
         .map_or_else(|| (StatusCode::CREATED, Json(json!({"Id": "c1"}))).into_response(), IntoResponse::into_response)
 }
 
-async fn start() -> (Server, Told, tempfile::TempDir) {
+async fn start() -> (Server, RecordedRequests, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("docker.sock");
-    let told = Told::default();
-    let routes = Router::new().fallback(answer).with_state(told.clone());
+    let recorded = RecordedRequests::default();
+    let routes = Router::new().fallback(respond).with_state(recorded.clone());
     let listener = UnixListener::bind(&path).unwrap();
     tokio::spawn(async move { axum::serve(listener, routes).await });
     let address = format!("unix://{}", path.display()).parse().unwrap();
-    let server = Server::start(Fake { engine: Some(Arc::new(Engine::new(address))), ..Fake::new() });
+    let server = Server::start(FakeBackend { engine: Some(Arc::new(Engine::new(address))), ..FakeBackend::new() });
     for spec in [r#"{"Name":"ov","Driver":"overlay","Attachable":true}"#, r#"{"Name":"no","Driver":"overlay"}"#] {
         assert_eq!(server.send(Method::POST, "/networks/create", spec).await.0, StatusCode::CREATED);
     }
-    (server, told, dir)
+    (server, recorded, dir)
 }
 
-fn take(told: &Told) -> Vec<(String, Value)> {
-    std::mem::take(&mut *told.lock().unwrap())
+fn take(recorded: &RecordedRequests) -> Vec<(String, Value)> {
+    std::mem::take(&mut *recorded.lock())
 }
 
 #[tokio::test]
-async fn containers_are_created_and_connected_where_the_engine_knows_the_network() {
-    let (server, told, _dir) = start().await;
+async fn create_and_connect_use_the_engines_network_name() {
+    let (server, recorded, _dir) = start().await;
     let body = r#"{"Image":"a","HostConfig":{"NetworkMode":"ov"}}"#;
     let (status, created) = server.send(Method::POST, "/v1.41/containers/create?name=x", body).await;
     assert_eq!((status, &created[..]), (StatusCode::CREATED, &br#"{"Id":"c1"}"#[..]));
-    let asked = take(&told);
+    let asked = take(&recorded);
     let mode = asked[0].1["HostConfig"]["NetworkMode"].as_str().unwrap().to_owned();
     assert!(mode.starts_with("zz-shoal-ov-"), "{mode}");
     let endpoint = &asked[0].1["NetworkingConfig"]["EndpointsConfig"][&mode];
@@ -70,32 +70,32 @@ async fn containers_are_created_and_connected_where_the_engine_knows_the_network
 
     let body = r#"{"Container":"cc","EndpointConfig":{"Aliases":["x"]}}"#;
     assert_eq!(server.send(Method::POST, "/v1.41/networks/ov/connect", body).await.0, StatusCode::OK);
-    let asked = take(&told);
+    let asked = take(&recorded);
     assert_eq!((asked.len(), &asked[0].0), (1, &format!("/networks/{mode}/connect")));
     assert_eq!(asked[0].1["EndpointConfig"]["Aliases"], json!(["x"]));
 }
 
 #[tokio::test]
 async fn containers_without_networks_of_the_cluster_reach_the_engine_unchanged() {
-    let (server, told, _dir) = start().await;
+    let (server, recorded, _dir) = start().await;
     for body in [
         json!({"Image": "a", "HostConfig": {"NetworkMode": "bridge"}}),
         json!({"Image": "a", "HostConfig": {"NetworkMode": "elsewhere"}, "x": 1.5}),
         json!({"Image": "a"}),
     ] {
         assert_eq!(server.send(Method::POST, "/containers/create", body.to_string()).await.0, StatusCode::CREATED);
-        assert_eq!(take(&told), [("/containers/create".to_owned(), body)]);
+        assert_eq!(take(&recorded), [("/containers/create".to_owned(), body)]);
     }
     let spec = r#"{"Name":"both","Driver":"overlay","Attachable":true}"#;
     server.send(Method::POST, "/networks/create", spec).await;
     let body = json!({"HostConfig": {"NetworkMode": "both"}});
     server.send(Method::POST, "/containers/create", body.to_string()).await;
-    assert_eq!(take(&told), [("/containers/create".to_owned(), body)], "the engine's own network comes first");
+    assert_eq!(take(&recorded), [("/containers/create".to_owned(), body)], "the engine's own network comes first");
 }
 
 #[tokio::test]
-async fn refusals_say_what_users_call_the_network() {
-    let (server, told, _dir) = start().await;
+async fn errors_use_the_users_network_name() {
+    let (server, recorded, _dir) = start().await;
     let not_attachable =
         "Could not attach to network no: rpc error: code = PermissionDenied desc = network no not manually attachable";
     let chosen = "choosing a container's address in the cluster's network ov is not supported yet";
@@ -112,7 +112,7 @@ async fn refusals_say_what_users_call_the_network() {
         ("/networks/ov/disconnect", r#"{"Container":"cc"}"#, 500, "container c0 is not connected to network ov"),
         ("/containers/create", r#"{"Image":"nosuch","HostConfig":{"NetworkMode":"ov"}}"#, 404, r#"no image for "ov""#),
     ] {
-        assert_eq!(server.refused(Method::POST, path, body).await, (status, message.to_owned()), "{path} {body}");
+        assert_eq!(server.expect_error(Method::POST, path, body).await, (status, message.to_owned()), "{path} {body}");
     }
-    assert_eq!(take(&told).len(), 1, "only the last one was for the engine");
+    assert_eq!(take(&recorded).len(), 1, "only the last one was for the engine");
 }

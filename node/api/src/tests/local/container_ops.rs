@@ -1,4 +1,4 @@
-//! Tests of what users do to containers and images by hand, on a node without a Docker Engine.
+//! Tests that container and image operations pass their parameters to the driver, on a node without Docker Engine.
 
 use std::time::Duration;
 
@@ -6,12 +6,12 @@ use shoal_containers::driver::Exit;
 use shoal_containers::driver::by_hand::{Attached, ByHand, Change, PathStatus, Placing, Wish};
 use shoal_containers::pieces::Files;
 
-use super::{Shelf, server};
+use super::{FakeInventory, server};
 use crate::tests::*;
 
-/// Refuses every change, and says in the refusal what it was asked for.
+/// Rejects every change with an error that echoes its arguments.
 #[async_trait]
-impl ByHand for Shelf {
+impl ByHand for FakeInventory {
     async fn status(&self, _: TaskId, path: &str) -> Result<Option<PathStatus>, DriverError> {
         let name = "etc".to_owned();
         let link_target = String::new();
@@ -44,8 +44,8 @@ impl ByHand for Shelf {
         Ok(())
     }
 
-    async fn attach(&self, _: TaskId, wish: Wish) -> Result<Attached, DriverError> {
-        Err(DriverError::Refused(format!("{wish:?}")))
+    async fn attach(&self, _: TaskId, options: Wish) -> Result<Attached, DriverError> {
+        Err(DriverError::Refused(format!("{options:?}")))
     }
 
     async fn signal(&self, _: TaskId, signal: &str) -> Result<(), DriverError> {
@@ -74,7 +74,7 @@ async fn parameters_are_read_as_by_docker() {
         (Method::POST, "/containers/222/stop?t=&signal=", 409, "end None None"),
         (Method::POST, "/containers/222/stop?t=3&signal=INT", 409, "end Some(\"INT\") Some(3)"),
         (Method::POST, "/containers/222/stop?t=-1", 409, "end None Some(99)"),
-        (Method::POST, "/containers/222/stop?t=soon", 400, "t is no number of seconds: soon"),
+        (Method::POST, "/containers/222/stop?t=soon", 400, "invalid value for t: soon; expected a number of seconds"),
         (Method::POST, "/containers/222/wait?condition=soon", 400, "invalid condition: \"soon\""),
         (Method::DELETE, "/containers/222", 409, "stop the container before removing or force remove"),
         (Method::DELETE, "/containers/222?force=1", 400, "signal KILL"),
@@ -90,11 +90,11 @@ async fn parameters_are_read_as_by_docker() {
         (Method::POST, "/images/reg:5000/web/push?tag=1", 404, "No such image: reg:5000/web:1 on n1"),
         (Method::GET, "/images/get?names=a&names=b:1", 404, "No such image: a b:1 on n1"),
         (Method::GET, "/images/lab/web:1/get", 404, "No such image: lab/web:1 on n1"),
-        (Method::POST, "/containers/111/start", 409, "it belongs to the service web, so update that"),
-        (Method::POST, "/containers/222/restart", 409, "it belongs to the service web, so update that"),
+        (Method::POST, "/containers/111/start", 409, "it belongs to the service web; update the service instead"),
+        (Method::POST, "/containers/222/restart", 409, "it belongs to the service web; update the service instead"),
         (Method::POST, "/containers/222/rename?name=a/b", 400, "only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed"),
     ] {
-        let (got, message) = server.refused(method, path, "").await;
+        let (got, message) = server.expect_error(method, path, "").await;
         assert!(got == status && message.ends_with(want), "{path}: {got} {message}");
     }
 }

@@ -4,11 +4,11 @@ use shoal_protocol::docker_api::{
     BlockIo, BlockIoStats, CpuStats, CpuUsage, InterfaceStats, MemoryStats, NodeUsage, PidsStats,
 };
 
-use super::Shelf;
+use super::FakeInventory;
 use crate::tests::*;
 
 /// Returns the statistics of a task's container.
-pub(in crate::tests) fn of_task(task: TaskId) -> ContainerStats {
+pub(in crate::tests) fn task_stats(task: TaskId) -> ContainerStats {
     let interface = InterfaceStats { rx_bytes: 10, tx_bytes: 20, ..InterfaceStats::default() };
     let disk = |op: &str, value| BlockIo { op: op.to_owned(), value, ..BlockIo::default() };
     ContainerStats {
@@ -34,7 +34,7 @@ pub(in crate::tests) fn of_task(task: TaskId) -> ContainerStats {
 
 #[tokio::test]
 async fn containers_are_measured_for_dockers_client() {
-    let server = Server::start(Fake { inventory: Some(Arc::new(Shelf)), ..Fake::new() });
+    let server = Server::start(FakeBackend { inventory: Some(Arc::new(FakeInventory)), ..FakeBackend::new() });
     let ended = "1".repeat(64);
     let running = "2".repeat(64);
     let once = server.get(&format!("/containers/{running}/stats?stream=false&one-shot=true")).await;
@@ -48,13 +48,13 @@ async fn containers_are_measured_for_dockers_client() {
     assert_eq!((&nothing["read"], &nothing["memory_stats"]), (&json!("0001-01-01T00:00:00Z"), &json!({})));
     let top = server.get(&format!("/containers/{running}/top?ps_args=-o%20pid")).await;
     assert_eq!(top, json!({"Titles": ["PID", "CMD"], "Processes": [["7", "-o pid"]]}));
-    let (status, message) = server.refused(Method::GET, &format!("/containers/{ended}/top"), "").await;
+    let (status, message) = server.expect_error(Method::GET, &format!("/containers/{ended}/top"), "").await;
     assert_eq!((status, message), (409, format!("Container {ended} is not running")));
 }
 
 #[tokio::test]
 async fn tasks_are_measured_on_all_nodes() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     let nodes: Vec<NodeUsage> = serde_json::from_value(server.get("/shoal/stats").await).unwrap();
     let names: Vec<_> = nodes.iter().map(|node| (node.hostname.as_str(), node.tasks[0].name.as_str())).collect();
     assert_eq!(names, [("n1", "web.1"), ("n2", "web.2")]);
@@ -63,6 +63,6 @@ async fn tasks_are_measured_on_all_nodes() {
     assert_eq!((own.memory_bytes, own.memory_limit_bytes, own.processes), (Some(4_000), Some(9_000), Some(3)));
     assert_eq!((own.received_bytes, own.sent_bytes), (Some(20), Some(40)));
     assert_eq!((own.read_bytes, own.written_bytes), (Some(1), Some(2)));
-    let server = Server::start(Fake { other_is: NodeState::Down, ..Fake::new() });
+    let server = Server::start(FakeBackend { other_state: NodeState::Down, ..FakeBackend::new() });
     assert_eq!(server.get("/shoal/stats").await[1]["Error"], "the node is down");
 }

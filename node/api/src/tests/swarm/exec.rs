@@ -1,12 +1,12 @@
-//! Tests of programs in the containers of tasks on any node.
+//! Tests of exec in tasks on any node.
 
 use crate::tests::*;
 
 #[tokio::test]
-async fn tasks_are_found_by_what_people_call_them() {
-    let fake = Fake::new();
+async fn tasks_are_found_by_name_slot_and_id() {
+    let fake = FakeBackend::new();
     {
-        let mut store = fake.store.lock().unwrap();
+        let mut store = fake.store.lock();
         service(&mut store, ServiceId(11), &SPEC.replace("\"web\"", "\"web.1\"").replace("8080", "8081"), 1);
         slot(&mut store, ServiceId(11), 7, Some(ME), Some(TaskState::Failed));
         let global = SlotTask { id: TaskId(5), node: Some(OTHER), desired: TaskState::Running, ..SlotTask::default() };
@@ -37,7 +37,7 @@ async fn tasks_are_found_by_what_people_call_them() {
         match want {
             Ok(task) => assert_eq!(server.get(&format!("/tasks/{name}")).await["ID"], task.to_string(), "{name}"),
             Err(want) => {
-                let (_, message) = server.refused(Method::GET, &format!("/tasks/{name}"), "").await;
+                let (_, message) = server.expect_error(Method::GET, &format!("/tasks/{name}"), "").await;
                 assert!(message.contains(want), "{name}: {message}");
             }
         }
@@ -45,28 +45,28 @@ async fn tasks_are_found_by_what_people_call_them() {
 }
 
 #[tokio::test]
-async fn programs_are_run_on_the_node_of_the_task() {
-    let server = Server::start(Fake::new());
+async fn exec_is_forwarded_to_the_tasks_node() {
+    let server = Server::start(FakeBackend::new());
     let (status, _) = server.send(Method::POST, "/v1.41/tasks/web.2/exec", "{}").await;
     assert_eq!(status, StatusCode::OK);
     let (status, _) = server.send(Method::GET, "/tasks/web.2/exec/ab/json", "").await;
     assert_eq!(status, StatusCode::OK);
-    assert_eq!(*server.fake.asked.lock().unwrap(), ["POST /tasks/web.2/exec", "GET /tasks/web.2/exec/ab/json"]);
-    let (status, message) = server.refused(Method::POST, "/tasks/web.3/exec", "{}").await;
+    assert_eq!(*server.fake.peer_requests.lock(), ["POST /tasks/web.2/exec", "GET /tasks/web.2/exec/ab/json"]);
+    let (status, message) = server.expect_error(Method::POST, "/tasks/web.3/exec", "{}").await;
     assert_eq!((status, message.as_str()), (409, "task web.3 is not running: it is pending"));
-    let (status, message) = server.refused(Method::GET, "/tasks/web.1/exec/ab/json", "").await;
+    let (status, message) = server.expect_error(Method::GET, "/tasks/web.1/exec/ab/json", "").await;
     assert_eq!((status, message.as_str()), (404, "No such exec instance: ab"));
 }
 
 #[tokio::test]
 async fn a_worker_reaches_its_own_tasks_alone() {
-    let server = Server::start(Fake { role: Role::Worker, ..Fake::new() });
+    let server = Server::start(FakeBackend { role: Role::Worker, ..FakeBackend::new() });
     for (method, path) in [(Method::POST, "/tasks/web.2/exec"), (Method::POST, "/tasks/web.2/exec/ab/start")] {
-        let (status, message) = server.refused(method, path, "{}").await;
+        let (status, message) = server.expect_error(method, path, "{}").await;
         assert_eq!(status, 403);
         assert!(message.starts_with("task web.2 is on node n2, and this node is a worker"), "{message}");
     }
-    assert!(server.fake.asked.lock().unwrap().is_empty());
-    let (status, _) = server.refused(Method::POST, "/tasks/web.1/exec/ab/start", "{}").await;
+    assert!(server.fake.peer_requests.lock().is_empty());
+    let (status, _) = server.expect_error(Method::POST, "/tasks/web.1/exec/ab/start", "{}").await;
     assert_eq!(status, 404, "its own task is looked at");
 }

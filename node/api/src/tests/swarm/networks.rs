@@ -6,16 +6,16 @@ use shoal_protocol::object::network::ingress_id;
 use crate::tests::*;
 
 async fn create(server: &Server, body: &'static str) -> String {
-    let (status, answer) = server.send(Method::POST, "/v1.50/networks/create", body).await;
-    assert_eq!(status, StatusCode::CREATED, "{answer:?}");
-    let answer: Value = serde_json::from_slice(&answer).unwrap();
-    assert_eq!(answer["Warning"], "");
-    answer["Id"].as_str().unwrap().to_owned()
+    let (status, response) = server.send(Method::POST, "/v1.50/networks/create", body).await;
+    assert_eq!(status, StatusCode::CREATED, "{response:?}");
+    let response: Value = serde_json::from_slice(&response).unwrap();
+    assert_eq!(response["Warning"], "");
+    response["Id"].as_str().unwrap().to_owned()
 }
 
 #[tokio::test]
 async fn networks_are_shown_as_docker_shows_them() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     let plain = create(&server, r#"{"Name":"ov","Driver":"overlay","IPAM":null,"CheckDuplicate":true}"#).await;
     create(
         &server,
@@ -49,7 +49,7 @@ async fn networks_are_shown_as_docker_shows_them() {
 
 #[tokio::test]
 async fn networks_with_ipv6_show_its_addresses() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     let id = create(&server, r#"{"Name":"derived","Driver":"overlay","EnableIPv6":true}"#).await;
     let subnet = Ipv6Subnet::of_network(id.parse().unwrap());
     let shown = server.get("/networks/derived").await;
@@ -64,7 +64,7 @@ async fn networks_with_ipv6_show_its_addresses() {
 
 #[tokio::test]
 async fn networks_are_listed_by_filters() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     create(&server, r#"{"Name":"front","Driver":"overlay","Labels":{"a":"b"}}"#).await;
     create(&server, r#"{"Name":"back","Driver":"overlay"}"#).await;
     for (filters, want) in [
@@ -85,8 +85,8 @@ async fn networks_are_listed_by_filters() {
 }
 
 #[tokio::test]
-async fn refusals_have_dockers_words() {
-    let server = Server::start(Fake::new());
+async fn errors_have_dockers_messages() {
+    let server = Server::start(FakeBackend::new());
     create(&server, r#"{"Name":"ov","Driver":"overlay"}"#).await;
     let invalid = |text: &str| format!("rpc error: code = InvalidArgument desc = {text}");
     for (method, path, body, status, message) in [
@@ -114,13 +114,13 @@ async fn refusals_have_dockers_words() {
         (Method::DELETE, "/networks/ingress", "", 501, "removing the ingress network is not supported yet".to_owned()),
         (Method::POST, "/networks/ov/connect", "{}", 501, "keeping containers with this node's driver is not supported yet".to_owned()),
     ] {
-        assert_eq!(server.refused(method, path, body).await, (status, message), "{path} {body}");
+        assert_eq!(server.expect_error(method, path, body).await, (status, message), "{path} {body}");
     }
 }
 
 #[tokio::test]
 async fn services_name_networks_and_keep_identifiers() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     let id = create(&server, r#"{"Name":"ov","Driver":"overlay"}"#).await;
     let body =
         r#"{"Name":"api","TaskTemplate":{"ContainerSpec":{"Image":"a"},"Networks":[{"Target":"ov","Aliases":["x"]}]}}"#;
@@ -128,13 +128,13 @@ async fn services_name_networks_and_keep_identifiers() {
     let spec = &server.get("/services/api").await["Spec"];
     assert_eq!(spec["TaskTemplate"]["Networks"], json!([{"Target": id, "Aliases": ["x"]}]));
     let missing = r#"{"Name":"b","TaskTemplate":{"ContainerSpec":{"Image":"a"},"Networks":[{"Target":"nosuch"}]}}"#;
-    let refused = server.refused(Method::POST, "/services/create", missing).await;
+    let refused = server.expect_error(Method::POST, "/services/create", missing).await;
     assert_eq!(refused, (404, "network nosuch not found".to_owned()));
 }
 
 #[tokio::test]
 async fn networks_that_no_service_uses_are_pruned() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     let used = create(&server, r#"{"Name":"used","Driver":"overlay"}"#).await;
     create(&server, r#"{"Name":"unused","Driver":"overlay"}"#).await;
     let spec = format!(
@@ -149,8 +149,8 @@ async fn networks_that_no_service_uses_are_pruned() {
 }
 
 #[tokio::test]
-async fn each_node_is_asked_what_it_reaches() {
-    let server = Server::start(Fake::new());
+async fn a_network_check_queries_every_node() {
+    let server = Server::start(FakeBackend::new());
     let own = json!({"Network": "skynet", "Task": "web.1", "Address": "10.0.1.2", "Milliseconds": 0.5});
     let found = server.get("/shoal/networks/check?service=web").await;
     let found = found.as_array().unwrap();

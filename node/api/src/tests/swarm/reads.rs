@@ -9,10 +9,10 @@ fn keys(value: &Value) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn the_daemon_introduces_itself() {
-    let server = Server::start(Fake::new());
+async fn ping_version_and_info_describe_the_daemon() {
+    let server = Server::start(FakeBackend::new());
     for method in [Method::GET, Method::HEAD] {
-        let (parts, body) = server.send_whole(method.clone(), "/_ping", "").await;
+        let (parts, body) = server.send_for_parts(method.clone(), "/_ping", "").await;
         assert_eq!(parts.status, StatusCode::OK);
         for (name, want) in [
             ("api-version", "1.50"),
@@ -43,7 +43,7 @@ async fn the_daemon_introduces_itself() {
 
 #[tokio::test]
 async fn a_service_has_everything_its_user_wrote() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     let list = server.get("/services?status=true").await;
     assert_eq!(list[0]["ServiceStatus"], json!({"RunningTasks": 2, "DesiredTasks": 3, "CompletedTasks": 0}));
     for name in ["web".to_owned(), WEB.to_string(), WEB.to_string()[..25].to_owned()] {
@@ -70,10 +70,10 @@ async fn a_service_has_everything_its_user_wrote() {
 }
 
 #[tokio::test]
-async fn a_job_tells_its_run_and_what_is_done() {
-    let fake = Fake::new();
+async fn a_job_reports_its_iteration_and_completions() {
+    let fake = FakeBackend::new();
     {
-        let mut store = fake.store.lock().unwrap();
+        let mut store = fake.store.lock();
         let spec = SPEC.replace(r#""Replicated":{"Replicas":3}"#, r#""ReplicatedJob":{"TotalCompletions":5}"#);
         service(&mut store, WEB, &spec, 2);
         let task = |id, index, desired, last_seen| SlotTask {
@@ -105,9 +105,9 @@ async fn a_job_tells_its_run_and_what_is_done() {
     let tasks =
         server.get("/tasks?filters=%7B%22service%22:%7B%22web%22:true%7D,%22_up-to-date%22:%7B%22true%22:true%7D%7D");
     let tasks = tasks.await;
-    let told: Vec<_> = tasks.as_array().unwrap().iter().filter(|task| task["Slot"].as_u64() < Some(2)).collect();
-    assert_eq!(told.iter().map(|task| &task["Slot"]).collect::<Vec<_>>(), [&json!(0), &json!(1)]);
-    assert!(told.iter().all(|task| task["DesiredState"] == "complete" && task["JobIteration"]["Index"] == 1));
+    let reported: Vec<_> = tasks.as_array().unwrap().iter().filter(|task| task["Slot"].as_u64() < Some(2)).collect();
+    assert_eq!(reported.iter().map(|task| &task["Slot"]).collect::<Vec<_>>(), [&json!(0), &json!(1)]);
+    assert!(reported.iter().all(|task| task["DesiredState"] == "complete" && task["JobIteration"]["Index"] == 1));
     for (mode, count) in [("replicated-job", 1), ("replicated", 0), ("global-job", 0)] {
         let found = server.get(&format!("/services?filters=%7B%22mode%22:%7B%22{mode}%22:true%7D%7D")).await;
         assert_eq!(found.as_array().unwrap().len(), count, "{mode}");
@@ -116,9 +116,9 @@ async fn a_job_tells_its_run_and_what_is_done() {
 
 #[tokio::test]
 async fn the_status_of_an_update_is_that_of_the_present_spec() {
-    let fake = Fake::new();
+    let fake = FakeBackend::new();
     {
-        let mut store = fake.store.lock().unwrap();
+        let mut store = fake.store.lock();
         service(&mut store, WEB, SPEC, 2);
         let progress = |index| {
             value::Value::Progress(Progress {
@@ -137,11 +137,11 @@ async fn the_status_of_an_update_is_that_of_the_present_spec() {
     assert_eq!(found["UpdateStatus"]["Message"], "task failed");
     assert_eq!(found["PreviousSpec"]["Name"], "web");
     assert_eq!(server.get("/shoal/status").await["Notes"], json!(["service web: task failed"]));
-    service(&mut server.fake.store.lock().unwrap(), WEB, SPEC, 3);
+    service(&mut server.fake.store.lock(), WEB, SPEC, 3);
     assert_eq!(server.get("/services/web").await["UpdateStatus"], Value::Null);
     assert_eq!(server.get("/shoal/status").await["Notes"], json!([]));
     {
-        let mut store = server.fake.store.lock().unwrap();
+        let mut store = server.fake.store.lock();
         let scaled = ServiceObject { update: Some(2), ..store.service(WEB).unwrap().clone() };
         put(&mut store, Key::Service(WEB), &value::Value::Service(scaled));
     }
@@ -149,8 +149,8 @@ async fn the_status_of_an_update_is_that_of_the_present_spec() {
 }
 
 #[tokio::test]
-async fn tasks_say_where_they_are_and_why_not() {
-    let server = Server::start(Fake::new());
+async fn tasks_report_their_node_or_why_they_are_pending() {
+    let server = Server::start(FakeBackend::new());
     let tasks = server.get("/tasks?filters=%7B%22service%22:%7B%22web%22:true%7D%7D").await;
     let task = &tasks[0];
     assert_eq!((&task["Slot"], &task["NodeID"]), (&json!(1), &json!(ME)));
@@ -171,20 +171,20 @@ async fn tasks_say_where_they_are_and_why_not() {
 
 #[tokio::test]
 async fn tasks_of_an_older_spec_are_not_up_to_date_unless_only_the_number_changed() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     let path = "/tasks?filters=%7B%22_up-to-date%22:%7B%22true%22:true%7D%7D";
     assert_eq!(server.get(path).await.as_array().unwrap().len(), 3);
     let scaled = SPEC.replace("\"Replicas\":3", "\"Replicas\":5");
-    service(&mut server.fake.store.lock().unwrap(), WEB, &scaled, 2);
+    service(&mut server.fake.store.lock(), WEB, &scaled, 2);
     assert_eq!(server.get(path).await.as_array().unwrap().len(), 3);
     let updated = SPEC.replace("lab/web:1", "lab/web:2");
-    service(&mut server.fake.store.lock().unwrap(), WEB, &updated, 3);
+    service(&mut server.fake.store.lock(), WEB, &updated, 3);
     assert_eq!(server.get(path).await, json!([]));
 }
 
 #[tokio::test]
 async fn the_tasks_of_a_lost_node_are_orphaned() {
-    let server = Server::start(Fake { other_is: NodeState::Down, ..Fake::new() });
+    let server = Server::start(FakeBackend { other_state: NodeState::Down, ..FakeBackend::new() });
     let tasks = server.get("/tasks").await;
     assert_eq!(tasks[1]["Status"]["State"], "orphaned");
     let list = server.get("/services?status=true").await;
@@ -195,11 +195,11 @@ async fn the_tasks_of_a_lost_node_are_orphaned() {
 
 #[tokio::test]
 async fn tasks_of_a_removed_node_say_its_name_and_do_not_run() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     let running = async || server.get("/services?status=true").await[0]["ServiceStatus"]["RunningTasks"].as_u64();
     let before = running().await;
     {
-        let mut store = server.fake.store.lock().unwrap();
+        let mut store = server.fake.store.lock();
         store.put(Key::Node(OTHER), Stamp { lineage: 0, epoch: 1, seq: 9 }, ME, None).unwrap();
         // Twice, because the first call only notes what does not count any more.
         (0..2).for_each(|_| drop(store.prune_reports(ME)));
@@ -212,7 +212,7 @@ async fn tasks_of_a_removed_node_say_its_name_and_do_not_run() {
 
 #[tokio::test]
 async fn nodes_are_shown_as_docker_shows_them() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     let nodes = server.get("/nodes").await;
     assert_eq!(
         nodes[0]["ManagerStatus"],
@@ -233,9 +233,9 @@ async fn nodes_are_shown_as_docker_shows_them() {
 
 #[tokio::test]
 async fn workers_read_but_do_not_see_tokens() {
-    let server = Server::start(Fake { role: Role::Worker, ..Fake::new() });
+    let server = Server::start(FakeBackend { role: Role::Worker, ..FakeBackend::new() });
     assert_eq!(server.get("/services").await[0]["Spec"]["Name"], "web");
-    let (status, message) = server.refused(Method::GET, "/swarm", "").await;
+    let (status, message) = server.expect_error(Method::GET, "/swarm", "").await;
     assert_eq!(status, 503);
     assert!(message.starts_with("This node is not a swarm manager. Worker nodes can't be used"), "{message}");
     assert_eq!(server.get("/info").await["Swarm"]["ControlAvailable"], false);
@@ -243,9 +243,9 @@ async fn workers_read_but_do_not_see_tokens() {
 
 #[tokio::test]
 async fn a_node_outside_any_cluster_says_so() {
-    let server = Server::start(Fake { in_cluster: false, ..Fake::new() });
+    let server = Server::start(FakeBackend { in_cluster: false, ..FakeBackend::new() });
     for path in ["/nodes", "/services", "/tasks", "/swarm"] {
-        let (status, message) = server.refused(Method::GET, path, "").await;
+        let (status, message) = server.expect_error(Method::GET, path, "").await;
         assert_eq!(status, 503);
         assert!(message.starts_with("This node is not a swarm manager. Use \"docker swarm init\""), "{message}");
     }
@@ -253,8 +253,8 @@ async fn a_node_outside_any_cluster_says_so() {
 }
 
 #[tokio::test]
-async fn missing_objects_are_refused_in_dockers_words() {
-    let server = Server::start(Fake::new());
+async fn missing_objects_have_dockers_messages() {
+    let server = Server::start(FakeBackend::new());
     for (method, path, status, message) in [
         (Method::GET, "/services/nosuch", 404, "service nosuch not found"),
         (Method::GET, "/services/we", 404, "service we not found"),
@@ -268,18 +268,18 @@ async fn missing_objects_are_refused_in_dockers_words() {
             Method::GET,
             "/distribution/lab/web:1",
             501,
-            "this question to a registry (GET /distribution/lab/web:1) is not supported yet",
+            "this registry query (GET /distribution/lab/web:1) is not supported yet",
         ),
         (Method::GET, "/services?filters=%7B%22colour%22:%7B%22red%22:true%7D%7D", 400, "invalid filter 'colour'"),
         (Method::DELETE, "/images/lab/web:1", 404, "No such image: lab/web:1 on n1"),
     ] {
-        assert_eq!(server.refused(method, path, "").await, (status, message.to_owned()), "{path}");
+        assert_eq!(server.expect_error(method, path, "").await, (status, message.to_owned()), "{path}");
     }
 }
 
 #[tokio::test]
-async fn metrics_count_what_there_is() {
-    let server = Server::start(Fake::new());
+async fn metrics_reflect_the_cluster_state() {
+    let server = Server::start(FakeBackend::new());
     server.get("/nodes").await;
     let (_, body) = server.send(Method::GET, "/metrics", "").await;
     let text = String::from_utf8(body.to_vec()).unwrap();
@@ -306,21 +306,22 @@ async fn metrics_count_what_there_is() {
 #[tokio::test]
 async fn a_request_is_found_in_the_log_by_its_number() {
     let logged = Logged::capture();
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     server.get("/v1.41/services?filters=%7B%7D").await;
-    server.refused(Method::GET, "/nodes/nosuch", "").await;
+    server.expect_error(Method::GET, "/nodes/nosuch", "").await;
     let lines = logged.lines();
     let answers: Vec<_> = lines.iter().filter(|line| line["fields"]["message"] == "request answered").collect();
-    for (answer, id, path, status) in [(answers[0], 1, "/v1.41/services", 200), (answers[1], 2, "/nodes/nosuch", 404)] {
-        let span = &answer["span"];
+    for (response, id, path, status) in [(answers[0], 1, "/v1.41/services", 200), (answers[1], 2, "/nodes/nosuch", 404)]
+    {
+        let span = &response["span"];
         assert_eq!((&span["name"], &span["id"], &span["method"]), (&"request".into(), &id.into(), &"GET".into()));
-        assert_eq!((&span["path"], &answer["fields"]["status"]), (&path.into(), &status.into()), "{answer}");
+        assert_eq!((&span["path"], &response["fields"]["status"]), (&path.into(), &status.into()), "{response}");
     }
 }
 
 #[tokio::test]
-async fn the_one_replica_that_a_spec_leaves_out_is_shown() {
-    let server = Server::start(Fake::new());
+async fn replicas_default_to_one() {
+    let server = Server::start(FakeBackend::new());
     for (mode, want) in [
         (r#"{"Replicated":{}}"#, json!({"Replicated": {"Replicas": 1}})),
         ("{}", json!({"Replicated": {"Replicas": 1}})),
@@ -328,7 +329,7 @@ async fn the_one_replica_that_a_spec_leaves_out_is_shown() {
         (r#"{"Global":{}}"#, json!({"Global": {}})),
     ] {
         let spec = format!(r#"{{"Name":"one","TaskTemplate":{{"ContainerSpec":{{"Image":"x"}}}},"Mode":{mode}}}"#);
-        service(&mut server.fake.store.lock().unwrap(), ServiceId(77), &spec, 1);
+        service(&mut server.fake.store.lock(), ServiceId(77), &spec, 1);
         let shown = server.get("/services/one").await;
         assert_eq!(shown["Spec"]["Mode"], want, "{mode}");
     }

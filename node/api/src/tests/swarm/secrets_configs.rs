@@ -4,14 +4,14 @@
 use crate::tests::*;
 
 async fn create(server: &Server, kind: &str, body: &'static str) -> String {
-    let (status, answer) = server.send(Method::POST, &format!("/v1.50/{kind}/create"), body).await;
-    assert_eq!(status, StatusCode::CREATED, "{answer:?}");
-    serde_json::from_slice::<Value>(&answer).unwrap()["ID"].as_str().unwrap().to_owned()
+    let (status, response) = server.send(Method::POST, &format!("/v1.50/{kind}/create"), body).await;
+    assert_eq!(status, StatusCode::CREATED, "{response:?}");
+    serde_json::from_slice::<Value>(&response).unwrap()["ID"].as_str().unwrap().to_owned()
 }
 
 #[tokio::test]
-async fn a_config_comes_back_and_a_secret_does_not() {
-    let server = Server::start(Fake::new());
+async fn config_data_is_returned_and_secret_data_is_not() {
+    let server = Server::start(FakeBackend::new());
     let config = create(&server, "configs", r#"{"Name":"con1","Labels":{"a":"b"},"Data":"Y29uZj0xCg=="}"#).await;
     let secret = create(&server, "secrets", r#"{"Name":"sec1","Labels":{},"Data":"aGlkZGVuCg=="}"#).await;
     let moment = "1970-01-01T00:00:07.000000000Z";
@@ -26,7 +26,7 @@ async fn a_config_comes_back_and_a_secret_does_not() {
     assert_eq!(server.get("/secrets/sec1").await, secret_shown);
     assert_eq!(server.get("/configs").await, json!([config_shown]));
     assert_eq!(server.get("/secrets").await, json!([secret_shown]));
-    let writes = server.fake.writes.lock().unwrap();
+    let writes = server.fake.writes.lock();
     let Write::CreateObject { spec, data, .. } = &writes[1] else { panic!("{writes:?}") };
     assert_eq!(spec, r#"{"Name":"sec1","Labels":{}}"#);
     assert!(!data.windows(6).any(|window| window == b"hidden"), "a secret enters the write path sealed");
@@ -34,7 +34,7 @@ async fn a_config_comes_back_and_a_secret_does_not() {
 
 #[tokio::test]
 async fn listings_are_filtered() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     create(&server, "secrets", r#"{"Name":"sec1","Labels":{"a":"b"},"Data":"eA=="}"#).await;
     create(&server, "secrets", r#"{"Name":"sec12","Data":"eA=="}"#).await;
     for (filters, want) in [
@@ -53,8 +53,8 @@ async fn listings_are_filtered() {
 }
 
 #[tokio::test]
-async fn refusals_have_dockers_words() {
-    let server = Server::start(Fake::new());
+async fn errors_have_dockers_messages() {
+    let server = Server::start(FakeBackend::new());
     create(&server, "secrets", r#"{"Name":"sec1","Data":"aGlkZGVuCg=="}"#).await;
     let invalid = |text: &str| format!("rpc error: code = InvalidArgument desc = {text}");
     for (method, path, body, status, message) in [
@@ -92,7 +92,7 @@ async fn refusals_have_dockers_words() {
             "/secrets/create",
             r#"{"Name":"s","Data":["aGlkZGVu"]}"#,
             400,
-            "invalid JSON: Data is not a text in base64".to_owned(),
+            "invalid JSON: Data is not a base64 string".to_owned(),
         ),
         (Method::GET, "/secrets/nosuch", "", 404, "secret nosuch not found".to_owned()),
         (Method::DELETE, "/configs/nosuch", "", 404, "config nosuch not found".to_owned()),
@@ -118,13 +118,13 @@ async fn refusals_have_dockers_words() {
             "rpc error: code = Unknown desc = update out of sequence".to_owned(),
         ),
     ] {
-        assert_eq!(server.refused(method, path, body).await, (status, message), "{path} {body}");
+        assert_eq!(server.expect_error(method, path, body).await, (status, message), "{path} {body}");
     }
 }
 
 #[tokio::test]
 async fn labels_are_updated_and_objects_removed() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     for (kind, body) in [
         ("secrets", r#"{"Name":"one","Labels":{"a":"b"},"Data":"aGlkZGVuCg=="}"#),
         ("configs", r#"{"Name":"one","Labels":{"a":"b"},"Data":"aGlkZGVuCg=="}"#),

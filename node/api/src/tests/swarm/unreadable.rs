@@ -4,10 +4,10 @@ use crate::tests::*;
 
 #[tokio::test]
 async fn unreadable_objects_are_shown_and_can_be_removed() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     let keys = [Key::Service(WEB), Key::Node(OTHER)];
     for key in keys {
-        let mut store = server.fake.store.lock().unwrap();
+        let mut store = server.fake.store.lock();
         let mut record = store.record(&key).unwrap();
         (record.schema, record.stamp.seq) = (value::SCHEMA + 1, 99);
         store.merge(&record);
@@ -25,5 +25,5 @@ async fn unreadable_objects_are_shown_and_can_be_removed() {
         assert_ne!(server.send(Method::DELETE, &path, "").await.0, StatusCode::NOT_FOUND, "{path}");
     }
     let removed = [Write::RemoveService { id: WEB }, Write::RemoveNode { id: OTHER, force: false }];
-    assert_eq!(*server.fake.writes.lock().unwrap(), removed);
+    assert_eq!(*server.fake.writes.lock(), removed);
 }

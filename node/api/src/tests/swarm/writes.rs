@@ -8,20 +8,20 @@ use crate::tests::*;
 
 #[tokio::test]
 async fn a_spec_is_passed_on_without_what_docker_drops() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     let body = r#"{"Name": "api",  "TaskTemplate": {"ContainerSpec": {"Image": "a"}, "Password": [1]}, "mode": null}"#;
-    let (status, answer) = server.send(Method::POST, "/v1.50/services/create", body).await;
+    let (status, response) = server.send(Method::POST, "/v1.50/services/create", body).await;
     assert_eq!(status, StatusCode::CREATED);
-    let answer: Value = serde_json::from_slice(&answer).unwrap();
-    let writes = server.fake.writes.lock().unwrap();
+    let response: Value = serde_json::from_slice(&response).unwrap();
+    let writes = server.fake.writes.lock();
     let Write::CreateService { id, spec, credentials: None } = &writes[0] else { panic!("{writes:?}") };
     let wanted = r#"{"Name":"api","Labels":{},"TaskTemplate":{"ContainerSpec":{"Image":"a","Isolation":"default"},"ForceUpdate":0},"Mode":{}}"#;
-    assert_eq!((spec.as_str(), &answer), (wanted, &json!({"ID": id})));
+    assert_eq!((spec.as_str(), &response), (wanted, &json!({"ID": id})));
 }
 
 #[tokio::test]
 async fn a_service_without_a_name_gets_one() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     let body = r#"{"TaskTemplate": {"ContainerSpec": {"Image": "a"}}}"#;
     assert_eq!(server.send(Method::POST, "/services/create", body).await.0, StatusCode::CREATED);
     let list = server.get("/services").await;
@@ -34,14 +34,14 @@ async fn a_service_without_a_name_gets_one() {
 
 #[tokio::test]
 async fn an_update_names_the_version_it_read() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     let (status, body) = server.send(Method::POST, "/services/web/update?version=1", SPEC).await;
     assert_eq!((status, &body[..]), (StatusCode::OK, &b"{\"Warnings\":null}"[..]));
     for path in ["/services/web/update?version=2&rollback=previous", "/services/web/update?version=3&rollback=none"] {
         assert_eq!(server.send(Method::POST, path, SPEC).await.0, StatusCode::OK);
     }
     {
-        let writes = server.fake.writes.lock().unwrap();
+        let writes = server.fake.writes.lock();
         let update = |version, rollback| {
             let credentials = CredentialsChange::Keep;
             // The lease holder uses the previous spec.
@@ -55,22 +55,25 @@ async fn an_update_names_the_version_it_read() {
         ("/services/web/update?version=1&rollback=x", "unrecognized rollback option x"),
         ("/services/web/update?version=3&registryAuthFrom=x", "unsupported registryAuthFrom value"),
     ] {
-        assert_eq!(server.refused(Method::POST, path, SPEC).await, (400, message.to_owned()));
+        assert_eq!(server.expect_error(Method::POST, path, SPEC).await, (400, message.to_owned()));
     }
 }
 
 #[tokio::test]
 async fn credentials_are_sealed_and_never_shown() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     let auth = base64::engine::general_purpose::URL_SAFE.encode(r#"{"username":"u","password":"hidden"}"#);
-    let send = async |path: &str, auth: &str| server.send_as(auth, Method::POST, path, SPEC).await;
+    let send = async |path: &str, auth: &str| server.send_with_auth(auth, Method::POST, path, SPEC).await;
     assert_eq!(send("/services/web/update?version=1", &auth).await.0, StatusCode::OK);
     assert_eq!(send("/services/web/update?version=2", "e30=").await.0, StatusCode::OK, "nobody");
     assert_eq!(send("/services/web/update?version=3&registryAuthFrom=previous-spec", "").await.0, StatusCode::OK);
-    let (status, answer) = send("/services/web/update?version=4", "hidden").await;
-    assert!(status == StatusCode::OK && answer.starts_with(b"{\"Warnings\":[\"the registry credentials"), "{answer:?}");
+    let (status, response) = send("/services/web/update?version=4", "hidden").await;
+    assert!(
+        status == StatusCode::OK && response.starts_with(b"{\"Warnings\":[\"the registry credentials"),
+        "{response:?}"
+    );
     {
-        let writes = server.fake.writes.lock().unwrap();
+        let writes = server.fake.writes.lock();
         let changes = writes.iter().map(|write| match write {
             Write::UpdateService { credentials, .. } => credentials,
             other => panic!("{other:?}"),
@@ -90,8 +93,8 @@ async fn credentials_are_sealed_and_never_shown() {
 }
 
 #[tokio::test]
-async fn refusals_of_the_holder_reach_the_user() {
-    let server = Server::start(Fake::new());
+async fn errors_of_the_lease_holder_reach_the_user() {
+    let server = Server::start(FakeBackend::new());
     for (error, status, message) in [
         (WriteError::OutOfSequence, 500, "rpc error: code = Unknown desc = update out of sequence"),
         (
@@ -102,41 +105,41 @@ async fn refusals_of_the_holder_reach_the_user() {
         ),
         (WriteError::Storage("/data: no space left".to_owned()), 507, "/data: no space left"),
     ] {
-        *server.fake.refusal.lock().unwrap() = Some(error);
-        let got = server.refused(Method::POST, "/services/web/update?version=1", SPEC).await;
+        *server.fake.write_error.lock() = Some(error);
+        let got = server.expect_error(Method::POST, "/services/web/update?version=1", SPEC).await;
         assert_eq!(got, (status, message.to_owned()));
     }
 }
 
 #[tokio::test]
-async fn bodies_that_make_no_sense_are_refused() {
-    let server = Server::start(Fake::new());
+async fn invalid_bodies_are_rejected() {
+    let server = Server::start(FakeBackend::new());
     for body in ["", "[]", "{", "\"x\""] {
-        let (status, message) = server.refused(Method::POST, "/services/create", body).await;
+        let (status, message) = server.expect_error(Method::POST, "/services/create", body).await;
         assert_eq!(status, 400);
         assert!(message.starts_with("invalid JSON"), "{message}");
     }
     let (status, body) = server.send(Method::POST, "/services/create", vec![b' '; crate::BODY_BYTES_MAX + 1]).await;
     assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE);
     assert!(serde_json::from_slice::<Value>(&body).unwrap()["message"].is_string());
-    assert!(server.fake.writes.lock().unwrap().is_empty());
+    assert!(server.fake.writes.lock().is_empty());
 }
 
 #[tokio::test]
 async fn membership_requests_say_what_is_wrong() {
-    let server = Server::start(Fake::new());
-    let (_, message) = server.refused(Method::POST, "/swarm/init", r#"{"ForceNewCluster":true}"#).await;
+    let server = Server::start(FakeBackend::new());
+    let (_, message) = server.expect_error(Method::POST, "/swarm/init", r#"{"ForceNewCluster":true}"#).await;
     assert!(message.starts_with("a majority answers"), "{message}");
-    let server = Server::start(Fake { in_cluster: false, ..Fake::new() });
+    let server = Server::start(FakeBackend { in_cluster: false, ..FakeBackend::new() });
     let (status, message) =
-        server.refused(Method::POST, "/swarm/join", r#"{"RemoteAddrs":["a:1"],"JoinToken":"SWMTKN-1-x"}"#).await;
+        server.expect_error(Method::POST, "/swarm/join", r#"{"RemoteAddrs":["a:1"],"JoinToken":"SWMTKN-1-x"}"#).await;
     assert_eq!(status, 400);
     assert!(message.contains("A valid join token is necessary"), "{message}");
 }
 
 #[tokio::test]
 async fn tokens_are_shown_to_managers_and_rotated() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     let swarm = server.get("/swarm").await;
     assert_eq!(swarm["JoinTokens"], json!({"Worker": "SWMTKN-1-w", "Manager": "SWMTKN-1-m"}));
     assert_eq!(swarm["Version"]["Index"], 3);
@@ -147,14 +150,14 @@ async fn tokens_are_shown_to_managers_and_rotated() {
     wanted["CAConfig"]["ForceRotate"] = 1.into();
     assert_eq!(server.send(Method::POST, "/swarm/update?version=3", wanted.to_string()).await.0, StatusCode::OK);
     let tokens = Rotation { tokens: vec![Role::Worker], ..Rotation::default() };
-    let mut rotations = server.fake.rotations.lock().unwrap();
+    let mut rotations = server.fake.rotations.lock();
     assert!(rotations[1].shown.take().is_some_and(|shown| shown.contains("\"ForceRotate\":1")), "{rotations:?}");
     assert_eq!(*rotations, [tokens, Rotation { keys: true, ..Rotation::default() }]);
 }
 
 #[tokio::test]
-async fn an_image_without_room_is_refused_once_it_was_sent() {
-    let server = Server::start(Fake::new());
+async fn a_full_disk_is_reported_after_the_upload() {
+    let server = Server::start(FakeBackend::new());
     let archive = [b"full".as_slice(), &vec![0; 8 << 20]].concat();
     let (status, body) = server.send(Method::POST, "/images/load", archive).await;
     let message = serde_json::from_slice::<Value>(&body).unwrap()["message"].clone();
@@ -163,22 +166,22 @@ async fn an_image_without_room_is_refused_once_it_was_sent() {
 
 #[tokio::test]
 async fn an_image_is_streamed_to_one_node_or_to_all() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     let archive = vec![7u8; 3 << 20];
     let (status, body) = server.send(Method::POST, "/images/load", archive.clone()).await;
     assert_eq!((status, &body[..]), (StatusCode::OK, &b"{\"stream\":\"Loaded image: lab/web:1\\n\"}\n"[..]));
-    assert!(*server.fake.loaded.lock().unwrap()[0] == archive);
+    assert!(*server.fake.loaded.lock()[0] == archive);
     let (_, body) = server.send(Method::POST, "/images/load?all=1", archive.clone()).await;
     let text = String::from_utf8(body.to_vec()).unwrap();
     assert!(text.contains("lab/web:1 on n1") && text.contains("lab/web:1 on n2"), "{text}");
-    assert_eq!(server.fake.loaded.lock().unwrap().len(), 3);
-    assert!(server.fake.loaded.lock().unwrap().iter().all(|loaded| *loaded == archive));
+    assert_eq!(server.fake.loaded.lock().len(), 3);
+    assert!(server.fake.loaded.lock().iter().all(|loaded| *loaded == archive));
     assert_eq!(server.get("/images/json").await[0]["Created"], 7);
 }
 
 #[tokio::test]
 async fn an_image_is_removed_as_docker_removes_it() {
-    let server = Server::start(Fake::new());
+    let server = Server::start(FakeBackend::new());
     for (path, want) in [
         ("/images/shoal/whoami:latest", json!([{"Untagged": "shoal/whoami:latest"}])),
         ("/images/shoal%2Fwhoami:latest?force=0", json!([{"Untagged": "shoal/whoami:latest"}])),
@@ -193,8 +196,8 @@ async fn an_image_is_removed_as_docker_removes_it() {
 }
 
 #[tokio::test]
-async fn a_node_is_given_no_role_that_nobody_named() {
-    let server = Server::start(Fake::new());
+async fn a_node_update_needs_an_explicit_role() {
+    let server = Server::start(FakeBackend::new());
     for (body, message) in [
         (r#"{"Labels":{"disk":"ssd"}}"#, r#"invalid Role: """#),
         (r#"{"Role":"","Availability":"active"}"#, r#"invalid Role: """#),
@@ -203,8 +206,8 @@ async fn a_node_is_given_no_role_that_nobody_named() {
         (r#"{"Role":"manager"}"#, r#"invalid Availability: """#),
         (r#"{"Role":"manager","Availability":"away"}"#, r#"invalid Availability: "away""#),
     ] {
-        let got = server.refused(Method::POST, "/v1.41/nodes/n1/update?version=4", body).await;
+        let got = server.expect_error(Method::POST, "/v1.41/nodes/n1/update?version=4", body).await;
         assert_eq!(got, (400, message.to_owned()), "{body}");
     }
-    assert!(server.fake.writes.lock().unwrap().is_empty());
+    assert!(server.fake.writes.lock().is_empty());
 }

@@ -11,7 +11,7 @@ use shoal_protocol::spec::{Limits, LogDriver, Mount};
 
 use crate::ApiError;
 
-/// Settings without which a container works: weights, hints and finer limits.
+/// Settings that are ignored with a warning, as a container works without them: weights, hints and fine-grained limits.
 const IGNORED: [&str; 22] = [
     "Annotations",
     "BlkioDeviceReadBps",
@@ -50,7 +50,7 @@ pub(super) struct HostConfig {
     pub(super) volumes_from: Vec<String>,
     pub(super) network_mode: String,
     pub(super) links: Vec<String>,
-    pub(super) port_bindings: BTreeMap<String, Option<Vec<Binding>>>,
+    pub(super) port_bindings: BTreeMap<String, Option<Vec<PortBinding>>>,
     pub(super) publish_all_ports: bool,
     pub(super) auto_remove: bool,
     pub(super) privileged: bool,
@@ -87,7 +87,7 @@ pub(super) struct HostConfig {
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(super) struct Binding {
+pub(super) struct PortBinding {
     pub(super) host_ip: String,
     pub(super) host_port: String,
 }
@@ -107,7 +107,7 @@ struct LogConfig {
 }
 
 impl HostConfig {
-    /// Refuses the settings without which a container would not do its job.
+    /// Rejects unsupported settings that cannot safely be ignored.
     pub(super) fn refuse_unsupported(&self) -> Result<(), ApiError> {
         let refused = [
             (self.devices.is_given || self.device_cgroup_rules.is_given, "--device"),
@@ -119,7 +119,9 @@ impl HostConfig {
             (!matches!(&*self.volume_driver, "" | "local"), "--volume-driver"),
         ];
         let flag = refused.into_iter().find(|(is_given, _)| *is_given);
-        flag.map_or(Ok(()), |(_, flag)| Err(ApiError::meaningless(flag, "it needs a node with Docker Engine")))
+        flag.map_or(Ok(()), |(_, flag)| {
+            Err(ApiError::unsupported_with_hint(flag, "it needs a node with Docker Engine"))
+        })
     }
 
     /// Returns the names of the settings in a request that have no effect.
@@ -132,8 +134,8 @@ impl HostConfig {
 
     pub(super) fn limits(&self) -> Limits {
         let period = if self.cpu_period == 0 { CPU_PERIOD_DEFAULT } else { self.cpu_period };
-        let of_quota = u64::try_from(self.cpu_quota).unwrap_or(0).saturating_mul(1_000_000_000) / period;
-        let nano_cpus = if self.nano_cpus == 0 { of_quota } else { self.nano_cpus };
+        let from_quota = u64::try_from(self.cpu_quota).unwrap_or(0).saturating_mul(1_000_000_000) / period;
+        let nano_cpus = if self.nano_cpus == 0 { from_quota } else { self.nano_cpus };
         Limits { nano_cpus, memory_bytes: self.memory, pids: self.pids_limit.try_into().unwrap_or(0) }
     }
 
@@ -144,7 +146,7 @@ impl HostConfig {
 
     pub(super) fn restart(&self) -> Result<Restart, String> {
         let restart = match (&*self.restart_policy.name, self.restart_policy.maximum_retry_count) {
-            ("on-failure", most) => Restart::OnFailure(most),
+            ("on-failure", retries_max) => Restart::OnFailure(retries_max),
             ("" | "no", 0) => return Ok(Restart::Never),
             ("always", 0) => Restart::Always,
             ("unless-stopped", 0) => Restart::UnlessStopped,
@@ -152,8 +154,8 @@ impl HostConfig {
                 return Err("invalid restart policy: maximum retry count can only be used with 'on-failure'".into());
             }
             (other, 0) => {
-                let known = "'no', 'always', 'on-failure', or 'unless-stopped'";
-                return Err(format!("invalid restart policy: unknown policy '{other}'; use one of {known}"));
+                let policies = "'no', 'always', 'on-failure', or 'unless-stopped'";
+                return Err(format!("invalid restart policy: unknown policy '{other}'; use one of {policies}"));
             }
         };
         if self.auto_remove {
@@ -163,7 +165,7 @@ impl HostConfig {
         }
     }
 
-    /// Returns the further lines of `/etc/hosts`. The request has them as `NAME:ADDRESS` or `NAME=ADDRESS`.
+    /// Returns the extra lines of `/etc/hosts`. The request has them as `NAME:ADDRESS` or `NAME=ADDRESS`.
     pub(super) fn hosts(&self) -> Vec<String> {
         let line = |entry: &String| {
             let (name, address) = entry.split_once('=').or_else(|| entry.split_once(':')).unwrap_or((entry, ""));
@@ -174,8 +176,8 @@ impl HostConfig {
 
     pub(super) fn privileges(&self) -> Result<Privileges, ApiError> {
         let mut privileges = Privileges::default();
-        let of_privileged = ["seccomp=unconfined", "apparmor=unconfined"].into_iter().filter(|_| self.privileged);
-        for option in self.security_opt.iter().map(String::as_str).chain(of_privileged) {
+        let implied = ["seccomp=unconfined", "apparmor=unconfined"].into_iter().filter(|_| self.privileged);
+        for option in self.security_opt.iter().map(String::as_str).chain(implied) {
             match option.split_once(['=', ':']).unwrap_or((option, "true")) {
                 ("no-new-privileges", value @ ("true" | "false")) => privileges.no_new_privileges = value == "true",
                 ("seccomp", "unconfined") => {
@@ -185,7 +187,7 @@ impl HostConfig {
                 ("seccomp", "builtin") | ("apparmor", "docker-default") | ("label", "disable") => {}
                 (kind, _) => {
                     let what = format!("this --security-opt {kind}");
-                    return Err(ApiError::meaningless(&what, "it needs a node with Docker Engine"));
+                    return Err(ApiError::unsupported_with_hint(&what, "it needs a node with Docker Engine"));
                 }
             }
         }
@@ -194,6 +196,6 @@ impl HostConfig {
 }
 
 /// Returns the warning for a setting that has no effect.
-pub(super) fn without_effect(name: &str) -> String {
+pub(super) fn ignored_warning(name: &str) -> String {
     format!("{name} has no effect on a node without Docker Engine")
 }

@@ -1,5 +1,5 @@
-//! Turns the many ways in which a request names mounts into one list. Source: moby, `volume/mounts`, `linuxParser`, and
-//! `daemon/volumes.go`, `registerMountPoints`.
+//! Collects the binds, volumes and tmpfs mounts of a create request into one list. Source: moby, `volume/mounts`,
+//! `linuxParser`, and `daemon/volumes.go`, `registerMountPoints`.
 
 use std::collections::BTreeMap;
 
@@ -11,30 +11,30 @@ use super::host_config::HostConfig;
 /// Size of `/dev/shm` in bytes if the request names none.
 const SHM_BYTES: u64 = 64 << 20;
 
-/// Returns a container's mounts. Its own take the place of those that it `inherited` from other containers, and both
-/// that of anonymous `volumes`.
-pub(super) fn mounts<'a>(
+/// Returns a container's mounts. For one target, explicit mounts override `inherited` ones, and both override anonymous
+/// `volumes`.
+pub(super) fn collect<'a>(
     host: &HostConfig,
     volumes: impl Iterator<Item = &'a String>,
     inherited: Vec<Mount>,
 ) -> Result<Vec<Mount>, String> {
-    let binds = host.binds.iter().map(|text| bind(text));
-    let in_memory = host.tmpfs.iter().map(|(target, options)| tmpfs(target, options));
-    let mut mounts: Vec<Mount> = binds.chain(in_memory).collect::<Result<_, _>>()?;
+    let binds = host.binds.iter().map(|text| parse_bind(text));
+    let tmpfs_mounts = host.tmpfs.iter().map(|(target, options)| parse_tmpfs(target, options));
+    let mut mounts: Vec<Mount> = binds.chain(tmpfs_mounts).collect::<Result<_, _>>()?;
     mounts.extend(host.mounts.iter().cloned());
     let anonymous = volumes.map(|target| Mount { kind: MountKind::Volume, target: target.clone(), ..Mount::default() });
-    let shared =
-        (![0, SHM_BYTES].contains(&host.shm_size)).then(|| tmpfs("/dev/shm", &format!("size={}", host.shm_size)));
-    for mount in inherited.into_iter().chain(anonymous).chain(shared.transpose()?) {
-        if !mounts.iter().any(|known| clean_path(&known.target) == clean_path(&mount.target)) {
+    let shm =
+        (![0, SHM_BYTES].contains(&host.shm_size)).then(|| parse_tmpfs("/dev/shm", &format!("size={}", host.shm_size)));
+    for mount in inherited.into_iter().chain(anonymous).chain(shm.transpose()?) {
+        if !mounts.iter().any(|existing| clean_path(&existing.target) == clean_path(&mount.target)) {
             mounts.push(mount);
         }
     }
     Ok(mounts)
 }
 
-/// Parses `[SOURCE:]TARGET[:OPTIONS]`. A source that is no absolute path is the name of a volume.
-fn bind(text: &str) -> Result<Mount, String> {
+/// Parses `[SOURCE:]TARGET[:OPTIONS]`. A source that is not an absolute path is the name of a volume.
+fn parse_bind(text: &str) -> Result<Mount, String> {
     let (source, target, options) = match text.split(':').collect::<Vec<_>>()[..] {
         [target] => ("", target, ""),
         [source, target] if !source.is_empty() => (source, target, ""),
@@ -44,30 +44,30 @@ fn bind(text: &str) -> Result<Mount, String> {
     let is_path = source.starts_with('/');
     let kind = if is_path { MountKind::Bind } else { MountKind::Volume };
     let mut mount = Mount { kind, source: source.to_owned(), target: target.to_owned(), ..Mount::default() };
-    let mut of_path = BindOptions { create_mountpoint: true, ..BindOptions::default() };
+    let mut bind_options = BindOptions { create_mountpoint: true, ..BindOptions::default() };
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option {
             "ro" | "rw" => mount.read_only = option == "ro",
-            // Containers have no labels of SELinux, and the rest is for other systems.
+            // Containers have no SELinux labels, and the consistency options do not apply to Linux.
             "z" | "Z" | "cached" | "consistent" | "delegated" => {}
             "nocopy" if !is_path => mount.volume_options = Some(VolumeOptions { no_copy: true, ..Default::default() }),
             _ => {
                 let propagation = serde_json::from_value(option.into()).ok().filter(|_| is_path);
-                of_path.propagation = propagation.ok_or_else(|| format!("invalid mode: {options}"))?;
+                bind_options.propagation = propagation.ok_or_else(|| format!("invalid mode: {options}"))?;
             }
         }
     }
-    Ok(Mount { bind_options: is_path.then_some(of_path), ..mount })
+    Ok(Mount { bind_options: is_path.then_some(bind_options), ..mount })
 }
 
-/// Returns the options of each `--tmpfs` that [`mounts`] has checked, and that its mounts have no field for.
-pub(super) fn further_tmpfs_options(host: &HostConfig) -> BTreeMap<String, Vec<String>> {
-    let is_further = |option: &&str| matches!(option.split('=').next(), Some("exec" | "noexec" | "uid" | "gid"));
-    let further = |options: &str| options.split(',').filter(is_further).map(str::to_owned).collect();
-    host.tmpfs.iter().map(|(target, options)| (clean_path(target), further(options))).collect()
+/// Returns the options of each `--tmpfs` for which [`Mount`] has no field. [`collect`] has validated them.
+pub(super) fn extra_tmpfs_options(host: &HostConfig) -> BTreeMap<String, Vec<String>> {
+    let is_extra = |option: &&str| matches!(option.split('=').next(), Some("exec" | "noexec" | "uid" | "gid"));
+    let extra = |options: &str| options.split(',').filter(is_extra).map(str::to_owned).collect();
+    host.tmpfs.iter().map(|(target, options)| (clean_path(target), extra(options))).collect()
 }
 
-fn tmpfs(target: &str, options: &str) -> Result<Mount, String> {
+fn parse_tmpfs(target: &str, options: &str) -> Result<Mount, String> {
     let mut mount = Mount { kind: MountKind::Tmpfs, target: target.to_owned(), ..Mount::default() };
     let mut settings = TmpfsOptions::default();
     for option in options.split(',').filter(|option| !option.is_empty()) {
@@ -80,7 +80,7 @@ fn tmpfs(target: &str, options: &str) -> Result<Mount, String> {
             ("mode", mode) => settings.mode = u32::from_str_radix(mode, 8).map_err(|_| invalid())?,
             _ => {
                 return Err(format!(
-                    "the tmpfs option {option:?} needs a node with Docker Engine: others have ro, exec, size, mode, uid and gid"
+                    "the tmpfs option {option:?} needs a node with Docker Engine: other nodes support ro, exec, size, mode, uid and gid"
                 ));
             }
         }

@@ -1,30 +1,30 @@
-//! Reads the ports that a standalone container publishes. Source: Docker Engine API v1.50, `PortMap`.
+//! Parses the ports that a standalone container publishes. Source: Docker Engine API v1.50, `PortMap`.
 
 use std::net::IpAddr;
 
 use shoal_containers::driver::keeper::WishedPort;
 use shoal_protocol::spec::Transport;
 
-use super::host_config::{Binding, HostConfig};
+use super::host_config::{HostConfig, PortBinding};
 
 /// Upper bound on the published ports of one container. Each takes a socket of the daemon.
 const PORTS_MAX: usize = 1024;
 
 /// Returns the ports to open. `exposed` are those that request and image declare, such as `80/tcp`.
-pub(super) fn read<'a>(
+pub(super) fn parse<'a>(
     host: &HostConfig,
     exposed: impl Iterator<Item = &'a String>,
 ) -> Result<Vec<WishedPort>, String> {
     let mut ports: Vec<WishedPort> = Vec::new();
-    for (inside, bindings) in &host.port_bindings {
+    for (container_port, bindings) in &host.port_bindings {
         for binding in bindings.iter().flatten() {
-            let port = port(inside, binding)?;
+            let port = parse_binding(container_port, binding)?;
             let is_any = |address: Option<IpAddr>| address.is_none_or(|address| address.is_unspecified());
-            let is_twin = |known: &&mut WishedPort| {
-                let is_same = WishedPort { address: port.address, ..(**known).clone() } == port;
-                is_same && known.address != port.address && is_any(known.address) && is_any(port.address)
+            let is_twin = |existing: &&mut WishedPort| {
+                let is_same = WishedPort { address: port.address, ..(**existing).clone() } == port;
+                is_same && existing.address != port.address && is_any(existing.address) && is_any(port.address)
             };
-            // Clients name all addresses of IPv4 and of IPv6 apart, where one socket has both.
+            // Clients send separate bindings for `0.0.0.0` and `::`. One dual-stack socket serves both.
             match ports.iter_mut().find(is_twin) {
                 Some(twin) => twin.address = None,
                 None => ports.push(port),
@@ -32,9 +32,9 @@ pub(super) fn read<'a>(
             check_count(&ports)?;
         }
     }
-    for inside in exposed.filter(|_| host.publish_all_ports) {
-        let any = port(inside, &Binding::default())?;
-        if !ports.iter().any(|known| (known.transport, known.target) == (any.transport, any.target)) {
+    for container_port in exposed.filter(|_| host.publish_all_ports) {
+        let any = parse_binding(container_port, &PortBinding::default())?;
+        if !ports.iter().any(|existing| (existing.transport, existing.target) == (any.transport, any.target)) {
             ports.push(any);
         }
         check_count(&ports)?;
@@ -49,11 +49,11 @@ fn check_count(ports: &[WishedPort]) -> Result<(), String> {
     Ok(())
 }
 
-fn port(inside: &str, Binding { host_ip, host_port }: &Binding) -> Result<WishedPort, String> {
-    let (target, transport) = match inside.split_once('/').unwrap_or((inside, "")) {
+fn parse_binding(container_port: &str, PortBinding { host_ip, host_port }: &PortBinding) -> Result<WishedPort, String> {
+    let (target, transport) = match container_port.split_once('/').unwrap_or((container_port, "")) {
         (target, "" | "tcp") => (target, Transport::Tcp),
         (target, "udp") => (target, Transport::Udp),
-        _ => return Err(format!("cannot publish {inside}: ports have TCP or UDP")),
+        _ => return Err(format!("cannot publish {container_port}: the protocol must be TCP or UDP")),
     };
     let number = |text: &str| text.parse::<u16>().map_err(|_| format!("invalid port specification: {text:?}"));
     let numbers = match host_port.split_once('-') {

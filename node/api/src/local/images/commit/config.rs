@@ -1,5 +1,5 @@
-//! The settings that an image gives its containers. Pure. Sources: OCI image specification 1.1, "Image Configuration";
-//! moby, `daemon/commit.go`, for how one set of them overrides another.
+//! The `config` of an image, which has the defaults for its containers. Pure. Sources: OCI image specification 1.1,
+//! "Image Configuration"; moby, `daemon/commit.go`, for the merge rules.
 
 use std::collections::BTreeMap;
 
@@ -7,17 +7,17 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use shoal_protocol::json;
 
-use crate::local::containers::request::Words;
+use crate::local::containers::request::StringOrList;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(super) struct Defaults {
+pub(super) struct ImageConfig {
     pub(super) user: String,
     pub(super) working_dir: String,
     pub(super) stop_signal: String,
-    /// `None` keeps the one that there is, and an empty list takes it away.
-    pub(super) entrypoint: Option<Words>,
-    pub(super) cmd: Option<Words>,
+    /// In a merge, `None` keeps the current entrypoint and an empty list clears it.
+    pub(super) entrypoint: Option<StringOrList>,
+    pub(super) cmd: Option<StringOrList>,
     pub(super) env: Vec<String>,
     pub(super) labels: BTreeMap<String, String>,
     pub(super) exposed_ports: Map<String, Value>,
@@ -27,36 +27,37 @@ pub(super) struct Defaults {
     shell: Vec<String>,
 }
 
-impl Defaults {
-    /// Reads them from the settings of an image or a container.
-    pub(super) fn read(settings: Value) -> Result<Self, String> {
+impl ImageConfig {
+    /// Parses the configuration of an image or a container.
+    pub(super) fn parse(settings: Value) -> Result<Self, String> {
         json::read_value(if settings.is_null() { json!({}) } else { settings })
             .map_err(|error| format!("invalid configuration: {error}"))
     }
 
-    /// Returns the value of a variable.
-    pub(super) fn variable(&self, name: &str) -> Option<&str> {
+    /// Returns the value of an environment variable.
+    pub(super) fn env_var(&self, name: &str) -> Option<&str> {
         self.env.iter().rev().find_map(|variable| variable.strip_prefix(name)?.strip_prefix('='))
     }
 
-    /// Overrides these by all that `newer` sets.
+    /// Overrides each field that `newer` sets.
     pub(super) fn merge(&mut self, newer: Self) {
         let texts = [&mut self.user, &mut self.working_dir, &mut self.stop_signal];
-        for (own, new) in texts.into_iter().zip([newer.user, newer.working_dir, newer.stop_signal]) {
+        for (current, new) in texts.into_iter().zip([newer.user, newer.working_dir, newer.stop_signal]) {
             if !new.is_empty() {
-                *own = new;
+                *current = new;
             }
         }
-        let words = |words: Option<Words>| words.map(Vec::from).map(|words| if words == [""] { vec![] } else { words });
+        let words =
+            |words: Option<StringOrList>| words.map(Vec::from).map(|words| if words == [""] { vec![] } else { words });
         let entrypoint = words(newer.entrypoint);
         let cmd = words(newer.cmd).unwrap_or_default();
-        // The arguments of one program are not those of another.
+        // A new entrypoint discards the old command, which held the old entrypoint's arguments.
         if !cmd.is_empty() || entrypoint.as_ref().is_some_and(|words| !words.is_empty()) {
-            self.cmd = Some(Words::Many(cmd));
+            self.cmd = Some(StringOrList::Many(cmd));
         }
-        self.entrypoint = entrypoint.map(Words::Many).or(self.entrypoint.take());
+        self.entrypoint = entrypoint.map(StringOrList::Many).or(self.entrypoint.take());
         for variable in newer.env {
-            self.env.retain(|own| own.split('=').next() != variable.split('=').next());
+            self.env.retain(|current| current.split('=').next() != variable.split('=').next());
             self.env.push(variable);
         }
         self.labels.extend(newer.labels);
@@ -70,10 +71,10 @@ impl Defaults {
     }
 }
 
-impl From<Defaults> for Value {
-    /// Leaves out what is not set.
-    fn from(defaults: Defaults) -> Self {
-        let mut all = json!(defaults);
+impl From<ImageConfig> for Value {
+    /// Omits unset fields.
+    fn from(config: ImageConfig) -> Self {
+        let mut all = json!(config);
         let is_set = |value: &Value| value.as_object().map_or(!json::is_zero(value), |members| !members.is_empty());
         all.as_object_mut().into_iter().for_each(|all| all.retain(|_, value| is_set(value)));
         all
@@ -86,8 +87,8 @@ mod tests {
 
     #[test]
     fn a_health_check_keeps_what_a_newer_one_leaves_out() {
-        let mut defaults = Defaults::read(json!({"Healthcheck": {"Test": ["CMD", "a"], "Retries": 9}})).unwrap();
-        defaults.merge(Defaults::read(json!({"Healthcheck": {"Test": null, "Interval": 5, "Retries": 0}})).unwrap());
-        assert_eq!(Value::from(defaults), json!({"Healthcheck": {"Test": ["CMD", "a"], "Interval": 5, "Retries": 9}}));
+        let mut config = ImageConfig::parse(json!({"Healthcheck": {"Test": ["CMD", "a"], "Retries": 9}})).unwrap();
+        config.merge(ImageConfig::parse(json!({"Healthcheck": {"Test": null, "Interval": 5, "Retries": 0}})).unwrap());
+        assert_eq!(Value::from(config), json!({"Healthcheck": {"Test": ["CMD", "a"], "Interval": 5, "Retries": 9}}));
     }
 }

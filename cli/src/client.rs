@@ -17,7 +17,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use shoal_protocol::docker_api::MARK_END;
+use shoal_protocol::docker_api::{MARK_END, Swarm};
 use shoal_protocol::endpoint::TcpEndpoint;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
@@ -25,7 +25,6 @@ use tokio::sync::OnceCell;
 use tokio_rustls::TlsConnector;
 
 use crate::error::CliError;
-use crate::registry::Distribution;
 
 mod ssh;
 mod target;
@@ -142,12 +141,23 @@ impl Client {
     }
 
     /// Returns a registry's data about an image, fetched with credentials if there are any.
-    pub(crate) async fn distribution(&self, image: &str, auth: Option<&str>) -> Result<Distribution, CliError> {
+    pub(crate) async fn distribution<T: DeserializeOwned>(
+        &self,
+        image: &str,
+        auth: Option<&str>,
+    ) -> Result<T, CliError> {
         // The daemon expects slashes and colons unescaped in this path.
         let path = format!("/distribution/{image}/json");
         let auth = auth.map(|auth| (REGISTRY_AUTH, auth));
         let response = self.send_with(auth.as_slice(), Method::GET, &path, empty(), ANSWER_TIMEOUT).await?;
         decode(&collect(response).await?)
+    }
+
+    /// Writes the cluster's settings. Fails if they were changed after they were read. `query` adds requests such as
+    /// `&rotateWorkerToken=true`.
+    pub(crate) async fn update_swarm(&self, swarm: &Swarm, query: &str) -> Result<(), CliError> {
+        let path = format!("/swarm/update?version={}{query}", swarm.version.index);
+        self.post::<_, Value>(&path, &swarm.spec).await.map(drop)
     }
 
     /// Sends a DELETE request.

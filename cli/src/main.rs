@@ -3,37 +3,28 @@
 //! Data go to standard output, everything else to standard error. Exit status: 0 for success, 1 for a failure, 2 for an
 //! invalid command line; `exec` and `run` return the status of their program.
 
-mod attending;
+mod attach;
 mod client;
 mod commands;
 mod error;
-mod files;
 mod filter;
-mod given;
-mod health;
+mod flags;
 mod hint;
 mod inspect;
 mod lines;
-mod mounts;
 mod multiplex;
-mod networks;
 mod output;
-mod placement;
-mod ports;
 mod progress;
+mod prompt;
 mod registry;
-mod security;
 mod session;
-mod settings;
 #[cfg(test)]
 mod snapshot;
-mod spec;
 mod status;
 mod table;
 mod terminal;
 mod time;
 mod top;
-mod typed;
 mod usage;
 
 use std::ffi::OsString;

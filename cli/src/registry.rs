@@ -15,8 +15,8 @@ use shoal_protocol::spec::{Platform, TaskTemplate};
 use crate::client::Client;
 use crate::error::CliError;
 
-mod helper;
-pub(crate) mod keeping;
+mod credential_helper;
+pub(crate) mod credential_store;
 
 /// The name of Docker Hub in Docker's configuration files.
 const HUB_KEY: &str = "https://index.docker.io/v1/";
@@ -42,7 +42,7 @@ pub(crate) struct RegistryArgs {
 /// A registry's data about an image. Source: Docker Engine API v1.50, `DistributionInspect`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(crate) struct Distribution {
+struct Distribution {
     descriptor: Descriptor,
     platforms: Vec<Platform>,
 }
@@ -297,7 +297,9 @@ async fn ask_helper(helper: &str, key: &str) -> Result<RegistryAuth, CliError> {
         username: String,
         secret: String,
     }
-    let Some(answer) = helper::call(helper, "get", key.as_bytes()).await? else { return Ok(RegistryAuth::default()) };
+    let Some(answer) = credential_helper::call(helper, "get", key.as_bytes()).await? else {
+        return Ok(RegistryAuth::default());
+    };
     let answer: Answer = serde_json::from_slice(&answer).map_err(|error| {
         CliError::Failed(format!("docker-credential-{helper} gave no credentials for {key}: {}", place(&error)))
     })?;

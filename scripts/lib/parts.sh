@@ -51,7 +51,7 @@ CENTRAL=(
   durability::acknowledged_writes_survive_the_death_of_all
   durability::tasks_outlive_their_daemon
   deploy::a_stack_is_deployed_changed_and_removed_with_shoal_alone
-  edges::a_network_keeps_others_out
+  network_isolation::a_network_keeps_others_out
   exec::a_user_works_in_a_task_of_another_node
   failover::tasks_move_when_a_node_dies_and_requests_go_on
   failover::without_quorum_writes_are_refused_and_tasks_stay
@@ -62,7 +62,7 @@ CENTRAL=(
   recovery::one_manager_of_three_goes_on
   released::clusters_of_released_versions_go_on_with_all_that_they_had
   secrets::secrets_reach_the_tasks_that_use_them_and_nobody_else
-  strangers::strangers_are_refused_and_leave_no_trace
+  unauthorized::strangers_are_refused_and_leave_no_trace
   updates::a_failed_update_is_rolled_back
   volumes::a_volume_is_whole_on_one_node_whichever_dies
 )
@@ -119,8 +119,8 @@ run_smoke() {
 
 part membership 10 'real clusters: joining, roles, keys, lost nodes, disks and recovery' \
   node/identity node/src/{disk,discovery,gossip,runtime,transport} node/control/src/{core,lease,view}
-claims_modules clocks disk durability failover keys leaving lock outcasts pauses recovery rejoin released roles star starved \
-  strangers tcp waiting
+claims_modules clocks disk durability failover keys leave autolock readmission pauses recovery rejoin released roles star cpu_starvation \
+  unauthorized tcp boot
 run_membership() {
   need docker docker.io
   run_cluster
@@ -128,7 +128,7 @@ run_membership() {
 
 part services 12 'real clusters: deployments, updates, drains, jobs and secrets' \
   cli/{compose,src/commands,src/progress} node/src/agent node/control/src/{orchestrator,scheduler,task,updater}
-claims_modules deploy drains health jobs moves placement run secrets stack successors surprises updates
+claims_modules deploy drains health jobs moves placement run secrets stack successors silent_failures updates
 run_services() {
   need docker docker.io
   build_image "${DATABASES[@]}"
@@ -137,7 +137,7 @@ run_services() {
 
 part containers 12 'real clusters: exec, attach, logs, events, docker run, and what containers leave' \
   cli/src/top node/api node/containers/src/embedded
-claims_modules attach by_hand events exec leftovers logs neighbour standalone top
+claims_modules attach container_ops events exec leftovers logs noisy_neighbour standalone top
 run_containers() {
   need docker docker.io
   run_cluster
@@ -145,7 +145,7 @@ run_containers() {
 
 part networks 12 'real clusters: overlay networks, names and published ports' \
   node/network node/src/{ingress,transport} node/control/src/{allocator,overlay}
-claims_modules attachable connections edges ipv6 overlay ports prometheus proxy reach udp vanishing
+claims_modules attachable connections network_isolation ipv6 overlay ports prometheus proxy reach udp slow_clients
 run_networks() {
   need docker docker.io
   build_image prometheus
@@ -162,7 +162,7 @@ run_databases() {
 
 part images 15 'real clusters: registries, shared layers, pruning, and starts that fail' \
   node/containers/src/embedded/{images,pull,push,registry,unpack}
-claims_modules images obstacles registry sharing
+claims_modules images start_failures registry image_transfer
 run_images() {
   need docker-registry docker-registry
   run_cluster

@@ -16,8 +16,8 @@ use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use crate::apart::outside;
 use crate::http::{self, Answer};
+use crate::isolation::outside;
 use crate::shoal::{self, text};
 use crate::wait::wait_until;
 

@@ -4,7 +4,6 @@
 //! Nothing here knows shoal's internals. It starts `shoald`, calls `shoal`, looks at processes and sends HTTP requests,
 //! as a user could. The simulator is the package `shoal-sim`.
 
-pub mod apart;
 pub mod browser;
 pub mod capture;
 pub mod database;
@@ -13,6 +12,7 @@ pub mod evidence;
 pub mod faults;
 pub mod footprint;
 pub mod http;
+pub mod isolation;
 pub mod lab;
 pub mod load;
 pub mod released;

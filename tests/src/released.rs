@@ -15,8 +15,8 @@ use anyhow::{Context, Result};
 use crate::lab::repository;
 use crate::shoal::run;
 
-pub mod fill;
 pub mod formats;
+pub mod populate;
 pub mod sample;
 pub mod surface;
 

@@ -3,7 +3,7 @@
 use shoal_protocol::detach_keys::DetachKeys;
 use shoal_protocol::docker_api::Task;
 
-use crate::attending::Attended;
+use crate::attach::Attended;
 use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::session;

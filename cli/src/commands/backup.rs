@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::client::Client;
 use crate::error::CliError;
-use crate::typed::PassphraseArgs;
+use crate::prompt::PassphraseArgs;
 
 /// Flags of `backup`.
 #[derive(Debug, clap::Args)]

@@ -6,10 +6,9 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use shoal_protocol::docker_api::{Node, Swarm};
 
-use super::swarm_update;
 use crate::client::Client;
 use crate::error::CliError;
-use crate::given::set;
+use crate::flags::optional::set;
 use crate::output::print;
 use shoal_protocol::units::Nanos;
 
@@ -41,7 +40,7 @@ pub(crate) async fn run(client: &Client, args: CaArgs) -> Result<(), CliError> {
         ca.force_rotate = ca.force_rotate.wrapping_add(1);
         set(&mut ca.node_cert_expiry, args.cert_expiry.map(|expiry| expiry.0));
         let wanted = ca.force_rotate;
-        swarm_update::write(client, &swarm, "").await?;
+        client.update_swarm(&swarm, "").await?;
         if args.detach {
             return Ok(());
         }

@@ -12,11 +12,11 @@ use serde::Deserialize;
 use shoal_protocol::docker_api::Task;
 use shoal_protocol::units::human_size;
 
-use self::landing::{Kind, Landing, last_name};
+use self::destination::{Kind, Landing, last_name};
 use crate::client::{Client, escape};
 use crate::error::CliError;
 
-mod landing;
+mod destination;
 mod local;
 
 /// The header that describes a path of a container.

@@ -8,8 +8,9 @@ use shoal_protocol::docker_api::Task;
 
 use crate::client::{Client, escape};
 use crate::error::CliError;
+use crate::flags::service;
 use crate::session::{self, Session};
-use crate::{spec, terminal};
+use crate::terminal;
 
 /// Flags of `exec`.
 #[derive(Debug, clap::Args)]
@@ -53,9 +54,9 @@ pub(crate) struct ExecArgs {
 pub(crate) async fn run(client: &Client, args: ExecArgs) -> Result<(), CliError> {
     let mut env = Vec::new();
     for file in &args.env_file {
-        env.extend(spec::env_from_file(file)?);
+        env.extend(service::env_from_file(file)?);
     }
-    env.extend(spec::env_from_flags(&args.env)?);
+    env.extend(service::env_from_flags(&args.env)?);
     let task: Task = client.get(&format!("/tasks/{}", escape(&args.task))).await?;
     let typed = args.interactive && !args.detach;
     session::check_input(typed, args.tty)?;

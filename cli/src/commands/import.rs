@@ -2,8 +2,8 @@
 //!
 //! The swarm is only read. Objects that this cluster has already stay as they are, so the command can be repeated.
 
-mod advice;
 mod clusters;
+mod manual_steps;
 mod plan;
 #[cfg(test)]
 mod tests;

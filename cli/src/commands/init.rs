@@ -13,7 +13,7 @@ use super::unlock_key;
 use crate::client::{Client, decode, escape};
 use crate::error::CliError;
 use crate::output::print;
-use crate::typed::PassphraseArgs;
+use crate::prompt::PassphraseArgs;
 
 /// Flags of `init`.
 #[derive(Debug, clap::Args)]

@@ -5,7 +5,6 @@ use shoal_protocol::docker_api::{Info, JoinTokens, Node, Swarm};
 
 use crate::client::{Client, escape};
 use crate::commands::init::manager_address;
-use crate::commands::swarm_update;
 use crate::error::CliError;
 use crate::output::print;
 
@@ -52,7 +51,7 @@ pub(crate) async fn run(client: &Client, args: JoinTokenArgs) -> Result<(), CliE
             Role::Worker => "&rotateWorkerToken=true",
             Role::Manager => "&rotateManagerToken=true",
         };
-        swarm_update::write(client, &client.get("/swarm").await?, flag).await?;
+        client.update_swarm(&client.get("/swarm").await?, flag).await?;
         if !args.quiet {
             print(&format!("Successfully rotated {role} join token.\n\n"))?;
         }

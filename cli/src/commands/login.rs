@@ -8,8 +8,8 @@ use shoal_protocol::registry_auth::RegistryAuth;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::print;
-use crate::registry::{self, keeping};
-use crate::typed::{read_hidden, read_shown};
+use crate::prompt::{read_hidden, read_shown};
+use crate::registry::{self, credential_store};
 
 /// Upper bound on a password from standard input in bytes. Tokens of clouds have a few thousand.
 const PASSWORD_BYTES_MAX: u64 = 12 * 1024;
@@ -59,7 +59,7 @@ pub(crate) async fn run(client: &Client, args: LoginArgs) -> Result<(), CliError
         auth.password.clear();
         auth.identitytoken = answer.identity_token;
     }
-    if let Some(file) = keeping::keep(&auth).await? {
+    if let Some(file) = credential_store::keep(&auth).await? {
         eprintln!(
             "WARNING! Your credentials are stored unencrypted in '{}'.\nDocker's credential helpers store them safely: \
              https://docs.docker.com/go/credential-store/",

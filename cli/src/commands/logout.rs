@@ -2,7 +2,7 @@
 
 use crate::error::CliError;
 use crate::output::print;
-use crate::registry::{self, keeping};
+use crate::registry::{self, credential_store};
 
 /// Arguments of `logout`.
 #[derive(Debug, clap::Args)]
@@ -16,7 +16,7 @@ pub(crate) struct LogoutArgs {
 pub(crate) async fn run(args: LogoutArgs) -> Result<(), CliError> {
     let registry = registry::named(args.server.as_deref());
     let address = registry::key_of(&registry);
-    if keeping::forget(&registry).await? {
+    if credential_store::forget(&registry).await? {
         print(&format!("Removing login credentials for {address}\n"))
     } else {
         print(&format!("Not logged in to {address}\n"))

@@ -6,8 +6,8 @@ use serde_json::json;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::print;
+use crate::prompt::confirm;
 use crate::status::Status;
-use crate::typed::confirm;
 
 /// Flags of `recover`.
 #[derive(Debug, clap::Args)]

@@ -10,20 +10,21 @@ use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::{Mode, ReplicatedJob, RestartCondition, ServiceSpec};
 use shoal_protocol::{Kind, TaskState};
 
-use crate::attending::{self, Attended, LOOK_EVERY, Outcome};
+use crate::attach::{self, Attended, LOOK_EVERY, Outcome};
 use crate::client::{Client, escape};
 use crate::commands::service::warn;
 use crate::error::CliError;
-use crate::files::{self, FileFlag};
 use crate::filter::{Filter, query};
-use crate::mounts::{self, MountFlag};
-use crate::networks::{self, NetworkFlag};
+use crate::flags::mounts::{self, MountFlag};
+use crate::flags::networks::{self, NetworkFlag};
+use crate::flags::secrets::{self, FileFlag};
+use crate::flags::service;
 use crate::output::print;
 use crate::progress::remark;
 use crate::registry::{self, RegistryArgs};
+use crate::session;
 use crate::table::printable;
 use crate::terminal::signalled;
-use crate::{session, spec};
 
 /// Flags of `run`.
 #[derive(Debug, clap::Args)]
@@ -69,10 +70,10 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "MOUNT")]
     mount: Vec<MountFlag>,
     /// Specify secrets to expose to the program (NAME, or source=…,target=…,uid=…,gid=…,mode=…)
-    #[arg(long, value_parser = files::secret, value_name = "SECRET")]
+    #[arg(long, value_parser = secrets::secret, value_name = "SECRET")]
     secret: Vec<FileFlag>,
     /// Specify configurations to expose to the program (NAME, or source=…,target=…,uid=…,gid=…,mode=…)
-    #[arg(long, value_parser = files::config, value_name = "CONFIG")]
+    #[arg(long, value_parser = secrets::config, value_name = "CONFIG")]
     config: Vec<FileFlag>,
     /// Network attachments (NAME, or name=…,alias=…)
     #[arg(long, value_name = "NETWORK")]
@@ -119,8 +120,16 @@ async fn create(client: &Client, args: &RunArgs) -> Result<String, CliError> {
     let mut spec = build(args)?;
     let template = &mut spec.task_template;
     networks::change(&mut template.networks, &[], networks::resolve(client, &args.network).await?)?;
-    files::change_secrets(&mut template.container_spec, &[], files::resolve(client, Kind::Secret, &args.secret).await?);
-    files::change_configs(&mut template.container_spec, &[], files::resolve(client, Kind::Config, &args.config).await?);
+    secrets::change_secrets(
+        &mut template.container_spec,
+        &[],
+        secrets::resolve(client, Kind::Secret, &args.secret).await?,
+    );
+    secrets::change_configs(
+        &mut template.container_spec,
+        &[],
+        secrets::resolve(client, Kind::Config, &args.config).await?,
+    );
     let auth = registry::header(&args.image, args.registry).await?;
     let unpinned = registry::pin(client, template, args.registry, auth.as_deref()).await?;
     let created: Created = client.post_as(auth.as_deref(), "/services/create", &spec).await?;
@@ -135,7 +144,7 @@ fn build(args: &RunArgs) -> Result<ServiceSpec, CliError> {
     spec.labels.insert(ON_NODE_LOSS.to_owned(), WAIT.to_owned());
     let template = &mut spec.task_template;
     template.restart_policy.condition = RestartCondition::None;
-    spec::change_list(&mut template.placement.constraints, &[], &args.constraint);
+    service::change_list(&mut template.placement.constraints, &[], &args.constraint);
     let container = &mut template.container_spec;
     (container.image, container.args) = (args.image.clone(), args.args.clone());
     (container.user, container.dir) = (args.user.clone(), args.workdir.clone());
@@ -149,9 +158,9 @@ fn build(args: &RunArgs) -> Result<ServiceSpec, CliError> {
     }
     container.command.extend(args.entrypoint.clone());
     for file in &args.env_file {
-        spec::change_env(&mut container.env, &[], &spec::env_from_file(file)?);
+        service::change_env(&mut container.env, &[], &service::env_from_file(file)?);
     }
-    spec::change_env(&mut container.env, &[], &spec::env_from_flags(&args.env)?);
+    service::change_env(&mut container.env, &[], &service::env_from_flags(&args.env)?);
     mounts::change(&mut container.mounts, &[], &args.mount)?;
     Ok(spec)
 }
@@ -159,7 +168,7 @@ fn build(args: &RunArgs) -> Result<ServiceSpec, CliError> {
 /// Connects the user with a job's task, and waits for its end.
 async fn attend(client: &Client, job: &str, args: &RunArgs) -> Result<Outcome, CliError> {
     let (task, began) = started(client, job).await?;
-    if let Some(outcome @ Outcome::NotRun(_)) = attending::outcome(&task) {
+    if let Some(outcome @ Outcome::NotRun(_)) = attach::outcome(&task) {
         return Ok(outcome);
     }
     let keys = args.interactive.then(|| args.detach_keys.clone().unwrap_or_default());

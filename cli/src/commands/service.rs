@@ -4,7 +4,7 @@ mod create;
 mod inspect;
 pub(super) mod logs;
 pub(crate) mod ls;
-mod moving;
+mod mv;
 mod ps;
 mod rm;
 mod scale;
@@ -38,7 +38,7 @@ pub(crate) enum ServiceCommand {
     /// Scale one or multiple replicated services
     Scale(scale::ScaleArgs),
     /// Move the tasks of a service and their volumes to a node
-    Move(moving::MoveArgs),
+    Move(mv::MoveArgs),
     /// Remove one or more services
     #[command(visible_alias = "remove")]
     Rm(rm::RmArgs),
@@ -57,7 +57,7 @@ impl ServiceCommand {
             Self::Update(args) => update::run(client, *args).await,
             Self::Rollback(args) => update::run_rollback(client, args).await,
             Self::Scale(args) => scale::run(client, args).await,
-            Self::Move(args) => moving::run(client, args).await,
+            Self::Move(args) => mv::run(client, args).await,
             Self::Rm(args) => rm::run(client, args).await,
             Self::Logs(args) => logs::run(client, args).await,
         }

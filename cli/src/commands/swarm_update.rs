@@ -1,6 +1,5 @@
 //! `shoal swarm update`, and the settings that it shares with `init`.
 
-use serde_json::Value;
 use shoal_protocol::docker_api::Swarm;
 use shoal_protocol::spec::cluster::ClusterSpec;
 use shoal_protocol::spec::node_loss::{RESCHEDULE, WAIT};
@@ -8,7 +7,7 @@ use shoal_protocol::spec::node_loss::{RESCHEDULE, WAIT};
 use super::unlock_key;
 use crate::client::Client;
 use crate::error::CliError;
-use crate::given::set;
+use crate::flags::optional::set;
 use crate::output::print;
 use shoal_protocol::units::Nanos;
 
@@ -56,17 +55,10 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
     let lock = &mut swarm.spec.encryption_config.auto_lock_managers;
     let was_locked = *lock == Some(true);
     *lock = args.autolock.or(*lock);
-    write(client, &swarm, "").await?;
+    client.update_swarm(&swarm, "").await?;
     print("Swarm updated.\n")?;
     if args.autolock == Some(true) && !was_locked {
         unlock_key::print_key(client).await?;
     }
     Ok(())
-}
-
-/// Writes the settings of the cluster. Fails if they were changed after they were read. `query` adds requests such as
-/// `&rotateWorkerToken=true`.
-pub(crate) async fn write(client: &Client, swarm: &Swarm, query: &str) -> Result<(), CliError> {
-    let path = format!("/swarm/update?version={}{query}", swarm.version.index);
-    client.post::<_, Value>(&path, &swarm.spec).await.map(drop)
 }

@@ -9,7 +9,7 @@ use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
 use crate::output::print;
-use crate::typed::is_confirmed;
+use crate::prompt::is_confirmed;
 
 /// The subcommands of `shoal system`.
 #[derive(Debug, Subcommand)]

@@ -12,8 +12,9 @@ use shoal_protocol::spec::PublishMode;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
+use crate::flags::ports;
 use crate::output::{ListArgs, Listing, TABLE, capital, ellipsis, print, short_id};
-use crate::{ports, time};
+use crate::time;
 
 /// Number of characters of an error that are shown.
 const ERROR_CHARS: usize = 30;

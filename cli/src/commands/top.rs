@@ -10,9 +10,9 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::time::now_nanos;
+use crate::top::poll::{self, News};
 use crate::top::screen::{Input, Screen, check_terminal, inputs};
 use crate::top::state::{Next, State};
-use crate::top::watch::{self, News};
 use shoal_protocol::units::Nanos;
 
 /// The allowed intervals between two requests.
@@ -42,16 +42,16 @@ fn read_interval(text: &str) -> Result<Duration, String> {
 pub(crate) async fn run(client: &Client, args: TopArgs) -> Result<(), CliError> {
     check_terminal()?;
     // The first answer is awaited before the screen opens, so that an error is printed like that of any other command.
-    let look = watch::read_cluster(client).await?;
+    let look = poll::read_cluster(client).await?;
     let (sender, news) = mpsc::channel(NEWS_MAX);
     let state = State::new(look, now_nanos());
     let (logged, wanted) = tokio::sync::watch::channel(None);
     tokio::select! {
         result = show(state, news, &logged) => result,
-        () = watch::logs(client, args.interval, wanted, &sender) => Ok(()),
-        () = watch::looks(client, args.interval, &sender) => Ok(()),
-        () = watch::usages(client, args.interval, &sender) => Ok(()),
-        () = watch::events(client, &sender) => Ok(()),
+        () = poll::logs(client, args.interval, wanted, &sender) => Ok(()),
+        () = poll::looks(client, args.interval, &sender) => Ok(()),
+        () = poll::usages(client, args.interval, &sender) => Ok(()),
+        () = poll::events(client, &sender) => Ok(()),
     }
 }
 

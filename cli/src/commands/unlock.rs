@@ -5,7 +5,7 @@ use shoal_protocol::docker_api::{Info, LocalNodeState};
 
 use crate::client::Client;
 use crate::error::CliError;
-use crate::typed::read_hidden;
+use crate::prompt::read_hidden;
 
 /// Flags of `unlock`: there are none.
 #[derive(Debug, clap::Args)]

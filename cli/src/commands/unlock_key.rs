@@ -3,7 +3,6 @@
 use serde::Deserialize;
 use shoal_protocol::docker_api::Swarm;
 
-use super::swarm_update;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::print;
@@ -33,7 +32,7 @@ pub(crate) async fn run(client: &Client, args: UnlockKeyArgs) -> Result<(), CliE
         if swarm.spec.encryption_config.auto_lock_managers != Some(true) {
             return Err(CliError::Failed("cannot rotate because autolock is not turned on".to_owned()));
         }
-        swarm_update::write(client, &swarm, "&rotateManagerUnlockKey=true").await?;
+        client.update_swarm(&swarm, "&rotateManagerUnlockKey=true").await?;
         if !args.quiet {
             print("Successfully rotated manager unlock key.\n\n")?;
         }

@@ -4,7 +4,7 @@ mod archive;
 mod create;
 mod inspect;
 mod ls;
-mod moving;
+mod mv;
 mod prune;
 mod rm;
 
@@ -15,7 +15,7 @@ use shoal_protocol::natural::sort_by_name;
 use crate::client::{Client, escape};
 use crate::error::CliError;
 
-pub(crate) use moving::follow;
+pub(crate) use self::mv::follow;
 
 /// The subcommands of `shoal volume`.
 #[derive(Debug, Subcommand)]
@@ -30,7 +30,7 @@ pub(crate) enum VolumeCommand {
     #[command(visible_alias = "list")]
     Ls(ls::LsArgs),
     /// Move a volume and the tasks that use it to another node
-    Move(moving::MoveArgs),
+    Move(mv::MoveArgs),
     /// Remove unused volumes on all nodes, named ones as well
     Prune(prune::PruneArgs),
     /// Create a volume from a tar archive on STDIN
@@ -48,7 +48,7 @@ impl VolumeCommand {
             Self::Create(args) => create::run(client, args).await,
             Self::Inspect(args) => inspect::run(client, args).await,
             Self::Ls(args) => ls::run(client, args).await,
-            Self::Move(args) => moving::run(client, args).await,
+            Self::Move(args) => mv::run(client, args).await,
             Self::Prune(args) => prune::run(client, args).await,
             Self::Restore(args) => archive::restore(client, args).await,
             Self::Rm(args) => rm::run(client, args).await,

@@ -3,7 +3,7 @@
 use shoal_protocol::WallTime;
 use shoal_protocol::docker_api::Task;
 
-use crate::top::look::{Happened, Look};
+use super::snapshot::{Happened, Look};
 use crate::top::rows::clean;
 
 pub(crate) fn of_event(event: &Happened) -> Vec<(String, String)> {

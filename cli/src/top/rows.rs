@@ -11,13 +11,14 @@ use shoal_protocol::spec::Availability;
 use shoal_protocol::units::{bytes_size, cpus, human_size};
 use shoal_protocol::value::UpdateState;
 
+use super::snapshot::{Happened, Look};
 use crate::commands::tasks::{image_name, slot_name};
+use crate::flags::ports;
 use crate::output::{capital, short_id};
-use crate::top::look::{Happened, Look};
+use crate::time;
 use crate::top::pane::{Pane, Scope};
 use crate::top::traffic::{Port, Rate};
 use crate::usage::{Usages, percent};
-use crate::{ports, time};
 
 /// Upper bound on the length of a cell's text; longer texts never fit on a screen.
 const CELL_CHARS_MAX: usize = 200;

@@ -7,9 +7,9 @@ use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use tokio::sync::mpsc;
 
+use super::render::{Theme, draw, height_of_list};
 use crate::error::CliError;
 use crate::top::keyboard::Key;
-use crate::top::picture::{Theme, draw, height_of_list};
 use crate::top::state::State;
 
 /// Upper bound on the keys that wait to be processed. While the queue is full, no input is read.

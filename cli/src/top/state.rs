@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::snapshot::{Happened, Look};
 use crate::time;
 use crate::top::details;
 use crate::top::keyboard::Key;
 use crate::top::log::Log;
-use crate::top::look::{Happened, Look};
 use crate::top::pane::{Pane, Scope};
 use crate::top::rows::{Row, Source, clean, columns, layout, publisher};
 use crate::top::traffic::{Port, Rate};

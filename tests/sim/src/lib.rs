@@ -19,6 +19,7 @@ use shoal_protocol::token::Role;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{Level, NodeId, Now, TaskId, Time, WallTime};
 
+pub mod bootstrap;
 mod certificates;
 pub mod check;
 pub mod clocks;
@@ -26,7 +27,6 @@ mod containers;
 mod counts;
 pub mod cuts;
 mod faults;
-pub mod founding;
 pub mod host;
 mod links;
 pub mod outage;
@@ -238,7 +238,7 @@ impl Sim {
     /// Starts the first host. Its cluster lists the hosts from `listed_from` on.
     fn found(&mut self, listed_from: usize) {
         let workers = self.hosts[listed_from..].iter().map(|host| host.id);
-        let (mut records, leases) = founding::records(self.hosts[0].id, workers, WallTime(WALL_START));
+        let (mut records, leases) = bootstrap::records(self.hosts[0].id, workers, WallTime(WALL_START));
         records.retain(|record| record.level() <= self.options.level);
         self.hosts[0].disk_init(records, leases);
         self.start(0);

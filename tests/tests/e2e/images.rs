@@ -10,8 +10,8 @@ use shoal_tests::lab::{Driver, IMAGE, Lab, Node};
 use shoal_tests::shoal::{run_with, text};
 use shoal_tests::wait::wait_until;
 
+use crate::intrusion_checks::MARKER;
 use crate::registry::{COMMAND_WAIT, Registry, USER, versions};
-use crate::watch::MARKER;
 use crate::{PUBLISHED, WAIT, check, cluster, wait_well};
 
 const RELEASES: u8 = 6;

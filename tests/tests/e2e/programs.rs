@@ -15,8 +15,8 @@ use shoal_tests::lab::{Driver, Lab, Node, PACKAGES_WAIT, debian_image};
 use shoal_tests::shoal::text;
 use shoal_tests::wait::{wait_for, wait_until};
 
+use crate::intrusion_checks::MARKER;
 use crate::registry::Registry;
-use crate::watch::MARKER;
 use crate::{CREATE, PUBLISHED, START_WAIT, ballast, check, cluster};
 use table::{PROGRAMS, Program};
 

@@ -13,8 +13,8 @@ use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
 
 use self::server::VERSION;
+use crate::intrusion_checks::{MARKER, check_wire, listen};
 use crate::secrets::nowhere_on_disk;
-use crate::watch::{MARKER, check_wire, listen};
 use crate::{PUBLISHED, WAIT, check, cluster, wait_well};
 
 pub use self::server::{COMMAND_WAIT, Registry, USER};

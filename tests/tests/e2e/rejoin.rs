@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use shoal_tests::apart::stand_apart;
+use shoal_tests::isolation::stand_apart;
 use shoal_tests::lab::{Driver, Guard, IMAGE, Lab, LabConfig, Layout, PORT};
 use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;

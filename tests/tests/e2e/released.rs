@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use shoal_tests::lab::Driver;
-use shoal_tests::released::{Release, fill, surface};
+use shoal_tests::released::{Release, populate, surface};
 use shoal_tests::wait::wait_until;
 
 use super::{WAIT, check, cluster};
@@ -23,13 +23,13 @@ fn open(release: &Release) -> Result<()> {
         }
         wait_until("both nodes are ready", WAIT, || cluster.all_ready())?;
         cluster.load_image()?;
-        fill::settle(&cluster)?;
+        populate::settle(&cluster)?;
         let wanted = release.lines("stored.txt")?;
         let found = surface::stored(&cluster)?;
         let lost: Vec<&String> = wanted.difference(&found).collect();
         ensure!(lost.is_empty(), "stored and not there, or changed: {lost:#?}");
-        let kept = fs::read_to_string(manager.data_dir().join(fill::KEPT)).context("the volume's file")?;
-        ensure!(kept == fill::KEPT_TEXT, "the volume has {kept:?}");
+        let kept = fs::read_to_string(manager.data_dir().join(populate::KEPT)).context("the volume's file")?;
+        ensure!(kept == populate::KEPT_TEXT, "the volume has {kept:?}");
         let offered = release.lines("surface.txt")?;
         ensure!(offered.len() > 1000, "only {} lines in surface.txt", offered.len());
         wait_until("everything is offered as before", WAIT, || {

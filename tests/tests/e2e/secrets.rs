@@ -18,7 +18,7 @@ use shoal_tests::lab::{IMAGE, Lab, Node, PORT};
 use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
 
-use crate::watch::{MARKER, check_wire, listen};
+use crate::intrusion_checks::{MARKER, check_wire, listen};
 use crate::{PUBLISHED, START_WAIT, WAIT, check, formed, wait_well};
 
 /// Number of markers in the secret. A marker that is split over two frames or two pages of a file is not found.

@@ -16,7 +16,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-mod ask;
+mod client;
 mod proxy;
 mod signals;
 
@@ -74,7 +74,7 @@ fn main() -> ExitCode {
     }
     match (env::args().nth(1).as_deref(), env::args().nth(2).as_deref().unwrap_or("")) {
         (Some("work"), milliseconds) => return work(milliseconds),
-        (Some("ask"), name) => return ask::print(name),
+        (Some("ask"), name) => return client::print(name),
         _ => {}
     }
     match variable("WARM_UP_MS", 0) {
@@ -388,7 +388,7 @@ fn answer(stream: &mut TcpStream, request: &Request, client: &str, identity: &st
             WELL.store(false, Ordering::SeqCst);
             respond(stream, "200 OK", keep, identity, with_body)
         }
-        "/ask" => match ask::ask(request.query.strip_prefix("name=").unwrap_or_default()) {
+        "/ask" => match client::ask(request.query.strip_prefix("name=").unwrap_or_default()) {
             Ok(answer) => respond(stream, "200 OK", keep, &answer, with_body),
             Err(error) => respond(stream, "502 Bad Gateway", keep, &format!("{error}\n"), with_body),
         },

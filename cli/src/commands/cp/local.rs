@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, Read, Write};
 use std::path::Path;
 
-use super::landing::{Kind, Landing};
+use super::destination::{Kind, Landing};
 use crate::error::CliError;
 
 /// Returns the path to which a link leads, or the path itself, and what is there.

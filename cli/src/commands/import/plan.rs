@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use shoal_compose::NAMESPACE_LABEL;
 use shoal_protocol::spec::NodeNetwork;
 
-use super::advice;
 use super::clusters::{Existing, Source, data_mounts, files_of, networks_of, text};
+use super::manual_steps;
 
 /// An option that Swarm adds to each network, and that has no meaning elsewhere.
 const VXLAN_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
@@ -68,8 +68,8 @@ pub(super) fn make(source: &Source, existing: &Existing, names: &[String]) -> Re
     }
     let lacks = |name: &str| is_used(name, |spec| files_of(spec, "Secret")) && !existing.secrets.contains_key(name);
     let secrets: Vec<&Value> = source.secrets.iter().filter(|secret| lacks(text(&secret["Spec"]["Name"]))).collect();
-    plan.advice.extend(advice::secrets(source, &secrets));
-    plan.advice.extend(advice::labels(source, existing));
+    plan.advice.extend(manual_steps::secrets(source, &secrets));
+    plan.advice.extend(manual_steps::labels(source, existing));
     for (service, spec) in chosen.into_iter().zip(specs) {
         let is_named = names.iter().any(|name| spec["Name"] == **name);
         plan.add_service(source, existing, service, spec, is_named);
@@ -89,12 +89,13 @@ impl Plan {
         let moves_later = moves_later.filter(|count| has_data && *count > 0);
         if let Some(here) = existing.services.get(&name) {
             let is_idle = here["Spec"]["Mode"]["Replicated"]["Replicas"] == 0;
-            self.advice.extend(moves_later.filter(|_| is_idle).map(|count| advice::move_data(source, service, count)));
+            self.advice
+                .extend(moves_later.filter(|_| is_idle).map(|count| manual_steps::move_data(source, service, count)));
             return;
         }
         let is_job = replicas.is_none() && !spec["Mode"]["Global"].is_object();
         if !is_named && (is_job || (replicas.is_none() && has_data)) {
-            return self.advice.push(advice::left_out(source, service, is_job));
+            return self.advice.push(manual_steps::left_out(source, service, is_job));
         }
         let lacking: Vec<&str> =
             files_of(&spec, "Secret").into_iter().filter(|secret| !existing.secrets.contains_key(*secret)).collect();
@@ -102,10 +103,10 @@ impl Plan {
             self.waiting += 1;
             return self.advice.push(format!("Service {name} waits for its secrets: {}\n", lacking.join(", ")));
         }
-        self.advice.extend(advice::constraints(&spec));
+        self.advice.extend(manual_steps::constraints(&spec));
         if let Some(count) = moves_later {
             spec["Mode"]["Replicated"]["Replicas"] = json!(0);
-            self.advice.push(advice::move_data(source, service, count));
+            self.advice.push(manual_steps::move_data(source, service, count));
         }
         self.services.push(spec);
     }

@@ -11,8 +11,8 @@ use shoal_protocol::subnet::Subnet;
 
 use crate::client::Client;
 use crate::error::CliError;
+use crate::flags::service::change_labels;
 use crate::output::print;
-use crate::spec::change_labels;
 
 /// Flags of `network create`.
 #[derive(Debug, clap::Args)]

@@ -7,7 +7,7 @@ use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
 use crate::output::print;
-use crate::typed::is_confirmed;
+use crate::prompt::is_confirmed;
 
 /// Flags of `network prune`.
 #[derive(Debug, clap::Args)]

@@ -11,9 +11,9 @@ use crate::client::{Client, escape};
 use crate::commands::for_each;
 use crate::commands::node;
 use crate::error::CliError;
+use crate::flags::placement::generic;
 use crate::inspect;
 use crate::output::{capital, print};
-use crate::placement::generic;
 use crate::time::go_time;
 use shoal_protocol::units::{bytes_size, cpus};
 

@@ -10,9 +10,9 @@ use crate::client::Client;
 use crate::commands::{node, tasks};
 use crate::error::CliError;
 use crate::filter::{Filter, query};
-use crate::given::set;
+use crate::flags::optional::set;
+use crate::flags::service::{change_labels, one_of};
 use crate::output::print;
-use crate::spec::{change_labels, one_of};
 
 /// Time between two looks at the tasks of a drained node.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);

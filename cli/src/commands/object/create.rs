@@ -13,8 +13,8 @@ use shoal_protocol::object::{DATA_BYTES_LIMIT, Templating, check_data};
 use super::path;
 use crate::client::Client;
 use crate::error::CliError;
+use crate::flags::service::change_labels;
 use crate::output::print;
-use crate::spec::change_labels;
 
 /// Flags of `secret create` and `config create`.
 #[derive(Debug, clap::Args)]

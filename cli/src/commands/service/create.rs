@@ -12,16 +12,16 @@ use shoal_protocol::spec::{
 use crate::client::Client;
 use crate::commands::service::{WaitArgs, warn, warn_of_split_volumes};
 use crate::error::CliError;
-use crate::files::{self, FileFlag};
-use crate::mounts::{self, MountFlag};
-use crate::networks::{self, NetworkFlag};
+use crate::flags::container::NewSettingArgs;
+use crate::flags::mounts::{self, MountFlag};
+use crate::flags::networks::{self, NetworkFlag};
+use crate::flags::placement::NewPlacementArgs;
+use crate::flags::ports::Publish;
+use crate::flags::secrets::{self, FileFlag};
+use crate::flags::service::{self, SpecArgs};
 use crate::output::print;
-use crate::placement::NewPlacementArgs;
-use crate::ports::Publish;
 use crate::progress::{self, Asked};
 use crate::registry::{self, RegistryArgs};
-use crate::settings::NewSettingArgs;
-use crate::spec::{self, SpecArgs};
 
 /// Flags of `service create`.
 #[derive(Debug, clap::Args)]
@@ -54,10 +54,10 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "MOUNT")]
     mount: Vec<MountFlag>,
     /// Specify secrets to expose to the service (NAME, or source=…,target=…,uid=…,gid=…,mode=…)
-    #[arg(long, value_parser = files::secret, value_name = "SECRET")]
+    #[arg(long, value_parser = secrets::secret, value_name = "SECRET")]
     secret: Vec<FileFlag>,
     /// Specify configurations to expose to the service (NAME, or source=…,target=…,uid=…,gid=…,mode=…)
-    #[arg(long, value_parser = files::config, value_name = "CONFIG")]
+    #[arg(long, value_parser = secrets::config, value_name = "CONFIG")]
     config: Vec<FileFlag>,
     /// Network attachments (NAME, or name=…,alias=…)
     #[arg(long, value_name = "NETWORK")]
@@ -91,14 +91,14 @@ enum ModeName {
 pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliError> {
     let wait = args.wait;
     let registry = args.registry;
-    let secrets = files::resolve(client, Kind::Secret, &args.secret).await?;
-    let configs = files::resolve(client, Kind::Config, &args.config).await?;
+    let secrets = secrets::resolve(client, Kind::Secret, &args.secret).await?;
+    let configs = secrets::resolve(client, Kind::Config, &args.config).await?;
     let attachments = networks::resolve(client, &args.network).await?;
     let mut spec = build(args)?;
     let template = &mut spec.task_template;
     networks::change(&mut template.networks, &[], attachments)?;
-    files::change_secrets(&mut template.container_spec, &[], secrets);
-    files::change_configs(&mut template.container_spec, &[], configs);
+    secrets::change_secrets(&mut template.container_spec, &[], secrets);
+    secrets::change_configs(&mut template.container_spec, &[], configs);
     let auth = registry::header(&template.container_spec.image, registry).await?;
     let unpinned = registry::pin(client, template, registry, auth.as_deref()).await?;
     let created: Created = client.post_as(auth.as_deref(), "/services/create", &spec).await?;
@@ -119,8 +119,8 @@ fn build(args: CreateArgs) -> Result<ServiceSpec, CliError> {
         ModeName::ReplicatedJob => Mode { replicated_job: Some(ReplicatedJob::default()), ..Mode::default() },
         ModeName::GlobalJob => Mode { global_job: Some(GlobalJob::default()), ..Mode::default() },
     };
-    spec::change_ports(&mut spec, &[], &args.publish);
-    spec::change_labels(&mut spec.labels, &[], &args.label);
+    service::change_ports(&mut spec, &[], &args.publish);
+    service::change_labels(&mut spec.labels, &[], &args.label);
     let template = &mut spec.task_template;
     // Docker's client sends these as empty objects, and templates of `service inspect` expect them.
     template.placement = Placement::default().into();
@@ -130,16 +130,16 @@ fn build(args: CreateArgs) -> Result<ServiceSpec, CliError> {
         ..Resources::default()
     }
     .into();
-    spec::change_list(&mut template.placement.constraints, &[], &args.constraint);
+    service::change_list(&mut template.placement.constraints, &[], &args.constraint);
     args.placement.apply(template)?;
     let container = &mut template.container_spec;
     container.image = args.image;
     container.args = args.args;
     for file in &args.env_file {
-        spec::change_env(&mut container.env, &[], &spec::env_from_file(file)?);
+        service::change_env(&mut container.env, &[], &service::env_from_file(file)?);
     }
-    spec::change_env(&mut container.env, &[], &spec::env_from_flags(&args.env)?);
-    spec::change_labels(&mut container.labels, &[], &args.container_label);
+    service::change_env(&mut container.env, &[], &service::env_from_flags(&args.env)?);
+    service::change_labels(&mut container.labels, &[], &args.container_label);
     mounts::change(&mut container.mounts, &[], &args.mount)?;
     args.settings.apply(container);
     args.spec.apply(&mut spec)?;

@@ -12,10 +12,10 @@ use shoal_protocol::spec::{ContainerSpec, Healthcheck, LogDriver, ModeKind, Rese
 use crate::client::{Client, escape};
 use crate::commands::for_each;
 use crate::error::CliError;
+use crate::flags::networks;
+use crate::flags::placement::generic;
 use crate::inspect;
-use crate::networks;
 use crate::output::print;
-use crate::placement::generic;
 use crate::time;
 use shoal_protocol::units::{bytes_size, cpus, go_duration};
 

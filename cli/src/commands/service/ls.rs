@@ -9,8 +9,8 @@ use crate::client::Client;
 use crate::commands::tasks::image_name;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
+use crate::flags::ports;
 use crate::output::{ListArgs, Listing, print, short_id};
-use crate::ports;
 
 /// Flags of `service ls`.
 #[derive(Debug, clap::Args)]

@@ -8,17 +8,17 @@ use shoal_protocol::words::{self, Dialect};
 use crate::client::{Client, escape};
 use crate::commands::service::{WaitArgs, warn, warn_of_split_volumes};
 use crate::error::CliError;
-use crate::files::{self, FileFlag};
-use crate::given::set;
-use crate::mounts::{self, MountFlag};
-use crate::networks::{self, NetworkFlag};
+use crate::flags::container::ChangedSettingArgs;
+use crate::flags::mounts::{self, MountFlag};
+use crate::flags::networks::{self, NetworkFlag};
+use crate::flags::optional::set;
+use crate::flags::placement::ChangedPlacementArgs;
+use crate::flags::ports::Publish;
+use crate::flags::secrets::{self, FileFlag};
+use crate::flags::service::{self, SpecArgs};
 use crate::output::print;
-use crate::placement::ChangedPlacementArgs;
-use crate::ports::Publish;
 use crate::progress::{self, Asked};
 use crate::registry::{self, RegistryArgs};
-use crate::settings::ChangedSettingArgs;
-use crate::spec::{self, SpecArgs};
 
 /// Flags of `service update`.
 #[derive(Debug, clap::Args)]
@@ -66,13 +66,13 @@ pub(crate) struct UpdateArgs {
     #[arg(long, value_name = "TARGET")]
     mount_rm: Vec<String>,
     /// Add or update a secret on a service
-    #[arg(long, value_parser = files::secret, value_name = "SECRET")]
+    #[arg(long, value_parser = secrets::secret, value_name = "SECRET")]
     secret_add: Vec<FileFlag>,
     /// Remove a secret
     #[arg(long, value_name = "NAME")]
     secret_rm: Vec<String>,
     /// Add or update a config file on a service
-    #[arg(long, value_parser = files::config, value_name = "CONFIG")]
+    #[arg(long, value_parser = secrets::config, value_name = "CONFIG")]
     config_add: Vec<FileFlag>,
     /// Remove a configuration file
     #[arg(long, value_name = "NAME")]
@@ -118,10 +118,10 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
     let mut spec = service.spec.clone();
     let networks = spec.networks().to_vec();
     let template = &mut spec.task_template;
-    let secrets = files::resolve(client, Kind::Secret, &args.secret_add).await?;
-    files::change_secrets(&mut template.container_spec, &args.secret_rm, secrets);
-    let configs = files::resolve(client, Kind::Config, &args.config_add).await?;
-    files::change_configs(&mut template.container_spec, &args.config_rm, configs);
+    let secrets = secrets::resolve(client, Kind::Secret, &args.secret_add).await?;
+    secrets::change_secrets(&mut template.container_spec, &args.secret_rm, secrets);
+    let configs = secrets::resolve(client, Kind::Config, &args.config_add).await?;
+    secrets::change_configs(&mut template.container_spec, &args.config_rm, configs);
     if !args.network_rm.is_empty() || !args.network_add.is_empty() {
         let mut gone = Vec::new();
         for name in &args.network_rm {
@@ -210,10 +210,10 @@ pub(super) async fn send(client: &Client, sent: Sent, name: &str, wait: WaitArgs
 
 fn change(spec: &mut ServiceSpec, args: &UpdateArgs) -> Result<(), CliError> {
     let gone: Vec<PortConfig> = args.publish_rm.iter().flat_map(|publish| publish.0.clone()).collect();
-    spec::change_ports(spec, &gone, &args.publish_add);
-    spec::change_labels(&mut spec.labels, &args.label_rm, &args.label_add);
+    service::change_ports(spec, &gone, &args.publish_add);
+    service::change_labels(&mut spec.labels, &args.label_rm, &args.label_add);
     let template = &mut spec.task_template;
-    spec::change_list(&mut template.placement.constraints, &args.constraint_rm, &args.constraint_add);
+    service::change_list(&mut template.placement.constraints, &args.constraint_rm, &args.constraint_add);
     args.placement.apply(template)?;
     template.force_update = template.force_update.wrapping_add(u64::from(args.force));
     let container = &mut template.container_spec;
@@ -222,8 +222,8 @@ fn change(spec: &mut ServiceSpec, args: &UpdateArgs) -> Result<(), CliError> {
         container.args = words::split(text, Dialect::Flag)
             .map_err(|reason| CliError::Misused(format!("--args '{text}': {reason}")))?;
     }
-    spec::change_env(&mut container.env, &args.env_rm, &spec::env_from_flags(&args.env_add)?);
-    spec::change_labels(&mut container.labels, &args.container_label_rm, &args.container_label_add);
+    service::change_env(&mut container.env, &args.env_rm, &service::env_from_flags(&args.env_add)?);
+    service::change_labels(&mut container.labels, &args.container_label_rm, &args.container_label_add);
     mounts::change(&mut container.mounts, &args.mount_rm, &args.mount_add)?;
     args.settings.apply(container);
     args.spec.apply(spec)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use shoal_protocol::units::human_size;
 
-use super::moving::arrive;
+use super::mv::arrive;
 use super::{holder, path};
 use crate::client::Client;
 use crate::error::CliError;

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use crate::client::{Client, escape};
 use crate::error::CliError;
+use crate::flags::service::change_labels;
 use crate::output::print;
-use crate::spec::change_labels;
 
 /// Flags of `volume create`.
 #[derive(Debug, clap::Args)]

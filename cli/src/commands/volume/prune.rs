@@ -6,7 +6,7 @@ use super::{everywhere, path};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::print;
-use crate::typed::is_confirmed;
+use crate::prompt::is_confirmed;
 
 /// Flags of `volume prune`.
 #[derive(Debug, clap::Args)]

@@ -13,8 +13,8 @@ use shoal_tests::lab::{Guard, IMAGE, Lab, LabConfig, Node};
 use shoal_tests::wait::wait_until;
 
 use super::failover::PORT;
-use super::ways::{Kind, LIMIT, ROUNDS, Way, compare, wait_open};
 use super::{LabArgs, Printer, load_average};
+use crate::throughput::{Kind, LIMIT, ROUNDS, Way, compare, wait_open};
 
 /// Port of HAProxy.
 const PEER_PORT: u16 = 8090;

@@ -27,8 +27,8 @@ mod networks;
 mod rollout;
 mod swarm;
 mod thousand;
+mod throughput;
 mod watch;
-mod ways;
 
 use alarms::Disturbance;
 

@@ -20,8 +20,8 @@ use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_for;
 
 use super::swarm::api::call;
-use super::ways::{Kind, LIMIT, ROUNDS, Way, compare, wait_open};
 use super::{LabArgs, Printer, load_average};
+use crate::throughput::{Kind, LIMIT, ROUNDS, Way, compare, wait_open};
 
 /// Environment variable that marks each container with its place, by which its process is found.
 const VARIABLE: &str = "BENCH_PLACE";

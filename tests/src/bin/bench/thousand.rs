@@ -15,7 +15,7 @@ use shoal_sim::create;
 use super::Printer;
 use world::{MANAGERS, WORKER, World};
 
-mod stand_in;
+mod stub_worker;
 mod world;
 
 const NODES: [usize; 5] = [10, 30, 100, 300, 1_000];

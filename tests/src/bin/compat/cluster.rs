@@ -12,7 +12,7 @@ use shoal_tests::lab::network::SWARM;
 use shoal_tests::lab::{Driver, Guard, Lab, LabConfig};
 use shoal_tests::shoal;
 
-use super::normal::Normaliser;
+use crate::normalize::Normaliser;
 
 /// Number of nodes in each cluster.
 const NODES: usize = 2;

@@ -1,7 +1,7 @@
 //! `scripts/compat`: runs Docker's own clients with a real Docker Swarm and with shoal, and compares their output.
 //!
 //! The same scripts (`tests/compat/*.steps`) run on two Docker Engines in Swarm mode and on two nodes of shoal, with
-//! either driver. Their output is normalised before it is compared; [`normal`] has the rules. The run fails if there is
+//! either driver. Their output is normalised before it is compared; [`normalize`] has the rules. The run fails if there is
 //! a difference that `tests/compat/differences.txt` does not list, or if a run of all scripts misses a listed one.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,9 +15,9 @@ use clap::Parser;
 use shoal_tests::lab::{Driver, Lab, hosts, repository};
 
 mod cluster;
-mod differ;
+mod diff;
 mod fields;
-mod normal;
+mod normalize;
 mod rust_client;
 mod script;
 
@@ -86,7 +86,7 @@ fn run(args: &Args) -> Result<()> {
     }
     ensure!(rustix::process::geteuid().is_root(), "this makes network namespaces: run it as root");
     let list = fs::read_to_string(data("differences.txt"))?;
-    let mut listed = differ::read(&list).context("differences.txt")?;
+    let mut listed = diff::read(&list).context("differences.txt")?;
     listed.retain(|entry| entry.files.iter().all(|(path, exists)| Path::new(path).exists() == *exists));
     let scripts = scripts(&args.scripts)?;
     let drivers = if args.driver.is_empty() { vec![Driver::Docker, Driver::Embedded] } else { args.driver.clone() };
@@ -148,21 +148,21 @@ fn show(peer: Peer, records: &[Record]) {
 }
 
 /// Compares the records and prints the result. Returns true if exactly the listed differences occur.
-fn judge(driver: &str, swarm: &Records, shoal: &Records, listed: &[differ::Entry], is_whole: bool) -> Result<bool> {
+fn judge(driver: &str, swarm: &Records, shoal: &Records, listed: &[diff::Entry], is_whole: bool) -> Result<bool> {
     let mut found = Vec::new();
     for (name, theirs) in swarm {
         let ours = shoal.get(name).with_context(|| format!("{name} did not run"))?;
-        found.extend(differ::differences(theirs, ours).with_context(|| name.clone())?);
+        found.extend(diff::differences(theirs, ours).with_context(|| name.clone())?);
         print_answers(driver, theirs, ours);
     }
     let asked: Vec<&str> = swarm.values().flatten().map(|record| record.at.as_str()).collect();
-    let (unlisted, mut stale) = differ::unexpected(&found, listed, driver, &asked);
+    let (unlisted, mut stale) = diff::unexpected(&found, listed, driver, &asked);
     if !is_whole {
         // Other scripts may ask what differs.
         stale.clear();
     }
     println!("\n{driver}: {}; {} lines differ, {} of them unlisted", extent(swarm), found.len(), unlisted.len());
-    differ::print(&unlisted);
+    diff::print(&unlisted);
     if !stale.is_empty() {
         println!("{driver}: listed, and not seen:");
         stale.iter().for_each(|line| println!("  {line}"));

@@ -26,16 +26,16 @@ use shoal_tests::wait::{parse_duration, wait_until};
 mod archive;
 mod endpoints;
 mod exchange;
-mod known;
 mod mutate;
+mod objects;
 mod report;
 mod request;
 mod service;
 mod wire;
 
+use self::objects::{Known, Shared};
 use endpoints::ENDPOINTS;
 use exchange::Outcome;
-use known::{Known, Shared};
 use report::Tally;
 use request::Request;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use shoal_tests::lab::{Driver, Guard, Lab, LabConfig};
-use shoal_tests::released::{PASSPHRASE, Release, fill, formats, surface};
+use shoal_tests::released::{PASSPHRASE, Release, formats, populate, surface};
 use shoal_tests::wait::wait_until;
 
 const START_WAIT: Duration = Duration::from_secs(60);
@@ -40,7 +40,7 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
     lab.note_tokens(manager)?;
     lab.node(2).start_and_wait(START_WAIT)?;
     wait_until("both nodes are ready", START_WAIT, || lab.all_ready())?;
-    fill::fill(&lab)?;
+    populate::fill(&lab)?;
     write("surface.txt", surface::of(&lab)?.into_iter().collect())?;
     write("stored.txt", surface::stored(&lab)?.into_iter().collect())?;
     let passphrase = lab.config.dir.join("passphrase");

@@ -18,7 +18,7 @@ use shoal_tests::lab::{Lab, Node, repository};
 use shoal_tests::shoal::{Output, run};
 use shoal_tests::wait::wait_until;
 
-use crate::watch::MARKER;
+use crate::intrusion_checks::MARKER;
 use crate::{START_WAIT, WAIT};
 
 pub const USER: &str = "user";

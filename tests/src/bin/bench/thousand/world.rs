@@ -15,9 +15,9 @@ use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::{NodeStatus, Value};
 use shoal_protocol::write::Write;
 use shoal_protocol::{ClusterId, Key, Level, NodeId, Now, Time, WallTime};
-use shoal_sim::founding;
+use shoal_sim::bootstrap;
 
-use super::stand_in::StandIn;
+use super::stub_worker::StandIn;
 
 pub(super) const MANAGERS: usize = 3;
 
@@ -81,7 +81,7 @@ impl World {
         let mut random = StdRng::seed_from_u64(7);
         let now = moment(Time(1_000));
         let ids: Vec<NodeId> = (0..size).map(|_| NodeId(random.random())).collect();
-        let (records, leases) = founding::records(ids[0], ids[WORKER..].iter().copied(), now.wall);
+        let (records, leases) = bootstrap::records(ids[0], ids[WORKER..].iter().copied(), now.wall);
         let managers = &ids[..MANAGERS];
         let wiring =
             Wiring::new(ids.iter().copied().collect(), MESH_LIMIT_DEFAULT, |id| managers.contains(&id), |_| false);

@@ -7,8 +7,8 @@ use serde_json::Value;
 use shoal_tests::http::encoded;
 
 use super::endpoints::{Body, ENDPOINTS, Endpoint};
-use super::known::Known;
 use super::mutate::{document, word};
+use super::objects::Known;
 use super::wire;
 
 /// Number of characters of a request that an error message shows.

@@ -13,9 +13,9 @@ use shoal_tests::lab::{IMAGE, Lab};
 use shoal_tests::wait::wait_until;
 use shoal_tests::{dns, http};
 
+use crate::intrusion_checks::{MARKER, check_wire, listen};
 use crate::leftovers::output;
 use crate::overlay::{Place, wait_found};
-use crate::watch::{MARKER, check_wire, listen};
 use crate::{CREATE, PUBLISHED, WAIT, check, formed};
 
 /// Timeout of a connection and of a request.

@@ -2,8 +2,8 @@
 
 use shoal_protocol::spec::{ContainerSpec, Healthcheck};
 
+use super::optional::set;
 use crate::error::CliError;
-use crate::given::set;
 use shoal_protocol::units::Nanos;
 
 /// The flags, which `service create` and `service update` share.

@@ -6,9 +6,9 @@ use std::str::FromStr;
 use shoal_protocol::docker_api::Network;
 use shoal_protocol::spec::NetworkAttachment;
 
+use super::mounts;
 use crate::client::{Client, escape};
 use crate::error::CliError;
-use crate::mounts;
 
 /// A network that a service is attached to, by its name.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use serde_json::ser::{PrettyFormatter, Serializer};
 use serde_json::{Value, json};
 use shoal_protocol::registry_auth::{RegistryAuth, host_of};
 
-use super::{Files, TOKEN_USER, helper, key_of, path};
+use super::{Files, TOKEN_USER, credential_helper, key_of, path};
 use crate::error::CliError;
 
 /// Stores a login for the registry that it names. Returns the file that has it unencrypted; `None` if a helper keeps
@@ -31,7 +31,7 @@ pub(crate) async fn keep(auth: &RegistryAuth) -> Result<Option<PathBuf>, CliErro
             token => (TOKEN_USER, token),
         };
         let login = json!({"ServerURL": key, "Username": username, "Secret": secret}).to_string();
-        helper::call(helper, "store", login.as_bytes()).await?;
+        credential_helper::call(helper, "store", login.as_bytes()).await?;
         json!({})
     };
     change(&file, |auths| {
@@ -45,7 +45,7 @@ pub(crate) async fn forget(registry: &str) -> Result<bool, CliError> {
     let files = Files::read()?;
     let key = key_of(registry);
     let helper = files.helper(key);
-    let mut was_known = !helper.is_empty() && helper::call(helper, "erase", key.as_bytes()).await?.is_some();
+    let mut was_known = !helper.is_empty() && credential_helper::call(helper, "erase", key.as_bytes()).await?.is_some();
     if files.auths.keys().any(|kept| host_of(kept) == host_of(key)) {
         change(&file_path()?, |auths| auths.retain(|kept, _| host_of(kept) != host_of(key)))?;
         was_known = true;

@@ -15,8 +15,8 @@ use shoal_tests::http;
 use shoal_tests::lab::{Driver, IMAGE, Lab, Node, PACKAGES_WAIT};
 use shoal_tests::wait::wait_until;
 
+use crate::intrusion_checks::MARKER;
 use crate::registry::Registry;
-use crate::watch::MARKER;
 use crate::{CREATE, WAIT, check, cluster};
 
 /// Port that the service publishes on its node.

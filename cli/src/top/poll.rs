@@ -6,12 +6,12 @@ use tokio::sync::mpsc::Sender;
 use tokio::sync::watch::Receiver;
 use tokio::time::{sleep, timeout};
 
+use super::snapshot::{Happened, Look};
 use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::lines::Lines;
 use crate::multiplex::Pieces;
 use crate::time::{SECOND_NANOS, now_nanos};
-use crate::top::look::{Happened, Look};
 use crate::top::traffic::Traffic;
 use crate::usage::Usages;
 

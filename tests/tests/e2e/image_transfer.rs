@@ -10,8 +10,8 @@ use shoal_containers::conformance::TestImage;
 use shoal_tests::lab::{Driver, IMAGE, Lab};
 use shoal_tests::wait::wait_until;
 
+use crate::intrusion_checks::MARKER;
 use crate::registry::Registry;
-use crate::watch::MARKER;
 use crate::{CREATE, WAIT, check, cluster};
 
 /// With `SHOAL_SHARING=NODES,MEGABYTES` this measures a larger case.

@@ -12,7 +12,7 @@ use shoal_tests::load::Load;
 use shoal_tests::shoal;
 use shoal_tests::wait::wait_until;
 
-use crate::groups::Group;
+use crate::cgroups::Group;
 use crate::{CREATE, PUBLISHED, WAIT, check, cluster, serve, wait_well};
 
 /// What each machine has.

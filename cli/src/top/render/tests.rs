@@ -5,7 +5,7 @@ use shoal_protocol::docker_api::{NodeUsage, TaskUsage};
 use super::*;
 use crate::snapshot;
 use crate::top::keyboard::Key;
-use crate::top::look::Look;
+use crate::top::snapshot::Look;
 use crate::top::state::Next;
 use crate::top::state::tests::{NOW, happened, look, state};
 use crate::usage::Usages;

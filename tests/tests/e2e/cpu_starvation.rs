@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use shoal_tests::lab::Lab;
 use shoal_tests::wait::wait_until;
 
-use crate::groups::Group;
+use crate::cgroups::Group;
 use crate::{check, formed, serve};
 
 /// Duration of each shortage.

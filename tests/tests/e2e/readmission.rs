@@ -12,8 +12,8 @@ use shoal_protocol::{Key, WallTime};
 use shoal_tests::lab::{Driver, Lab, Node, process, repository};
 use shoal_tests::wait::wait_until;
 
-use crate::strangers::{seed, two_managers};
-use crate::watch::{Before, check_wire, listen};
+use crate::intrusion_checks::{Before, check_wire, listen};
+use crate::unauthorized::{seed, two_managers};
 use crate::{START_WAIT, WAIT, check, cluster, wait_well};
 
 /// Longer ago than any certificate is valid.

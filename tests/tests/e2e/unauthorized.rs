@@ -9,7 +9,7 @@ use shoal_tests::http;
 use shoal_tests::lab::{Driver, IMAGE, Lab, Node, PORT, repository};
 use shoal_tests::wait::wait_until;
 
-use crate::watch::{Before, MARKER, check_wire, listen, marked};
+use crate::intrusion_checks::{Before, MARKER, check_wire, listen, marked};
 use crate::{PUBLISHED, START_WAIT, WAIT, check, cluster, intruder, wait_well};
 
 /// Number of repetitions of each kind of garbage, so that even a small memory leak becomes visible.

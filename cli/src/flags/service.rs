@@ -17,11 +17,11 @@ use shoal_protocol::spec::{
 use shoal_protocol::units::{Bytes, NanoCpus, Nanos, go_duration};
 use shoal_protocol::words::{self, Dialect};
 
+use super::container::SettingArgs;
+use super::health::HealthArgs;
+use super::optional::set;
+use super::ports::Publish;
 use crate::error::CliError;
-use crate::given::set;
-use crate::health::HealthArgs;
-use crate::ports::Publish;
-use crate::settings::SettingArgs;
 
 /// Upper bound on the size of an `--env-file` in bytes.
 const ENV_FILE_BYTES_MAX: u64 = 1 << 20;

@@ -9,8 +9,8 @@ use std::str::FromStr;
 use shoal_protocol::spec::container::{CAPABILITY_ALL, HOST_GATEWAY, Ulimit};
 use shoal_protocol::spec::{ContainerSpec, LogDriver, TaskTemplate};
 
-use crate::given::set;
-use crate::security::SecurityOption;
+use super::optional::set;
+use super::security::SecurityOption;
 
 /// The value with which `service update` clears earlier additions or removals. Source: docker/cli,
 /// `opts.ResetCapabilities`.

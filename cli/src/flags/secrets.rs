@@ -8,10 +8,10 @@ use shoal_protocol::docker_api::File;
 use shoal_protocol::spec::file::MODE_DEFAULT;
 use shoal_protocol::spec::{ConfigReference, ContainerSpec, FileTarget, SecretReference};
 
+use super::mounts;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
-use crate::mounts;
 
 /// A secret or config that a service gets as a file.
 #[derive(Debug, Clone, PartialEq, Eq)]

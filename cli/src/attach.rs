@@ -1,4 +1,4 @@
-//! Stays with the program of one task until it ends, for `run` and `attach`.
+//! Attaches to the main process of a task and waits for its exit, for `run` and `attach`.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -16,18 +16,18 @@ use crate::multiplex;
 use crate::session::Session;
 use crate::table::printable;
 
-/// Pause between two looks at the task.
-pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Interval for polling the task.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Pause between two looks at a task whose program is attached, and silence that ends its output once it has
-/// ended. Docker Engine never ends the output of a container that ended just before it was attached.
-const LINGER: Duration = Duration::from_secs(3);
+/// Interval for polling an attached task, and idle timeout for its output after the exit. Docker Engine never closes
+/// the output of a container that exited just before the attach.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The same silence for output that has to be whole. A link that is silent for so long has ended.
-const LINGER_FOR_ALL: Duration = Duration::from_secs(60);
+/// The idle timeout for output that must be complete. A link that is silent for this long is dead.
+const LOSSLESS_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time limit for the cluster to learn of a program's end, once its output has ended.
-const END_WAIT: Duration = Duration::from_secs(10);
+const EXIT_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Exit status if the program did not run. Source: `docker run`.
 const NOT_RUN: u8 = 125;
@@ -45,19 +45,19 @@ impl Outcome {
     pub(crate) fn report(&self) -> Result<(), CliError> {
         match self {
             Self::Exited(0) => Ok(()),
-            Self::Exited(code) => Err(CliError::Ended(*code)),
+            Self::Exited(code) => Err(CliError::Exited(*code)),
             Self::NotRun(reason) => {
                 eprintln!("{}", printable(reason));
-                Err(CliError::Ended(NOT_RUN))
+                Err(CliError::Exited(NOT_RUN))
             }
         }
     }
 }
 
 /// A task that has started.
-pub(crate) struct Attended<'a>(Session<'a>);
+pub(crate) struct AttachedTask<'a>(Session<'a>);
 
-impl<'a> Attended<'a> {
+impl<'a> AttachedTask<'a> {
     /// `keys` are those of [`Session`].
     pub(crate) fn new(client: &'a Client, task: &Task, tty: bool, keys: Option<DetachKeys>) -> Self {
         Self(Session { client, path: format!("/tasks/{}", escape(&task.id)), tty, keys })
@@ -65,18 +65,18 @@ impl<'a> Attended<'a> {
 
     /// Shows all output of a program that awaits its client, and gives it the user's input if that is wanted. `began`
     /// is a moment before the task started. Returns how it has ended.
-    pub(crate) async fn join_from_start(&self, began: Instant) -> Result<Outcome, CliError> {
+    pub(crate) async fn attach_from_start(&self, began: Instant) -> Result<Outcome, CliError> {
         let (outcome, waited) = loop {
             let waited = began.elapsed();
-            match self.join(true).await {
+            match self.attach(true).await {
                 Err(CliError::Daemon { status: 409, .. }) => {} // it does not run yet, or not any more
-                joined => break (joined?.ok_or_else(|| self.lost())?, waited),
+                joined => break (joined?.ok_or_else(|| self.connection_lost())?, waited),
             }
             match outcome(&self.0.client.get(&self.0.path).await?) {
                 // It has ended without its client, so the log has what it wrote.
                 Some(outcome @ Outcome::Exited(_)) => break (self.show_log().await.map(|()| outcome)?, waited),
                 Some(outcome @ Outcome::NotRun(_)) => return Ok(outcome),
-                None => sleep(LOOK_EVERY).await,
+                None => sleep(POLL_INTERVAL).await,
             }
         };
         if waited >= AWAIT_CLIENT_MAX && outcome == Outcome::Exited(0) {
@@ -87,7 +87,7 @@ impl<'a> Attended<'a> {
     }
 
     /// Connects the user with the program until its output ends. Returns how it has ended; `None` if it goes on.
-    pub(crate) async fn join(&self, from_start: bool) -> Result<Option<Outcome>, CliError> {
+    pub(crate) async fn attach(&self, from_start: bool) -> Result<Option<Outcome>, CliError> {
         let Session { client, path, keys, .. } = &self.0;
         let stdin = u8::from(keys.is_some());
         let logs = u8::from(from_start);
@@ -95,22 +95,22 @@ impl<'a> Attended<'a> {
         let connection = client.upgrade(&path, &Value::Null).await?;
         let has_heard = Cell::new(true);
         let lingered = async {
-            self.end(LINGER).await?;
+            self.wait_for_exit(IDLE_TIMEOUT).await?;
             while has_heard.replace(false) {
-                sleep(if from_start { LINGER_FOR_ALL } else { LINGER }).await;
+                sleep(if from_start { LOSSLESS_IDLE_TIMEOUT } else { IDLE_TIMEOUT }).await;
             }
             Ok::<_, CliError>(())
         };
         tokio::select! {
             biased;
-            held = self.0.hold(connection, || has_heard.set(true)) => held?,
+            held = self.0.relay(connection, || has_heard.set(true)) => held?,
             Ok(()) = lingered => {}
         }
-        timeout(END_WAIT, self.end(LOOK_EVERY)).await.ok().transpose()
+        timeout(EXIT_REPORT_TIMEOUT, self.wait_for_exit(POLL_INTERVAL)).await.ok().transpose()
     }
 
     /// Returns the error for a connection that has ended before its program.
-    pub(crate) fn lost(&self) -> CliError {
+    pub(crate) fn connection_lost(&self) -> CliError {
         let task = self.0.path.trim_start_matches("/tasks/");
         CliError::Failed(format!("the connection ended before the program did: 'shoal attach {task}' returns to it"))
     }
@@ -120,8 +120,8 @@ impl<'a> Attended<'a> {
         multiplex::show(output, async |bytes| Ok(bytes)).await
     }
 
-    /// Waits for the end of the task, with this pause between two looks.
-    async fn end(&self, pause: Duration) -> Result<Outcome, CliError> {
+    /// Polls the task at this interval until it has ended.
+    async fn wait_for_exit(&self, pause: Duration) -> Result<Outcome, CliError> {
         loop {
             match outcome(&self.0.client.get(&self.0.path).await?) {
                 Some(outcome) => return Ok(outcome),

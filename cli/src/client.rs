@@ -38,11 +38,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for learning why a connection ended.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the start of an answer. Long, because writes wait while a lease changes its holder.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for loading an image.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Upper bound on the bytes of an answer that is kept in memory.
-const ANSWER_BYTES_MAX: usize = 256 << 20;
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// Number of bytes of an image archive that are read at once.
 const CHUNK_BYTES: usize = 64 << 10;
 
@@ -56,8 +56,8 @@ const REGISTRY_AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
 #[derive(Debug)]
 pub(crate) struct Client {
     target: Target,
-    /// The way to a socket on another machine, from the first request on.
-    forwarded: OnceCell<ssh::Forwarded>,
+    /// The ssh tunnel to a remote socket, opened by the first request.
+    forwarded: OnceCell<ssh::ForwardedSocket>,
 }
 
 type RequestBody = BoxBody<Bytes, io::Error>;
@@ -68,7 +68,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// A connection that carries the streams of a program.
 pub(crate) struct Hijacked {
     pub(crate) connection: TokioIo<Upgraded>,
-    /// True if the daemon sends an empty piece after the last output.
+    /// True if the daemon sends an empty frame after the last output.
     pub(crate) marks_end: bool,
 }
 
@@ -80,13 +80,13 @@ impl Client {
 
     /// Sends a GET request and decodes the answer.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
-        let response = self.send(Method::GET, path, empty(), ANSWER_TIMEOUT).await?;
+        let response = self.send(Method::GET, path, empty(), RESPONSE_TIMEOUT).await?;
         decode(&collect(response).await?)
     }
 
     /// Sends a GET request and returns the answer as text.
     pub(crate) async fn get_text(&self, path: &str) -> Result<String, CliError> {
-        let response = self.send(Method::GET, path, empty(), ANSWER_TIMEOUT).await?;
+        let response = self.send(Method::GET, path, empty(), RESPONSE_TIMEOUT).await?;
         Ok(String::from_utf8_lossy(&collect(response).await?).into_owned())
     }
 
@@ -103,7 +103,7 @@ impl Client {
         body: &B,
     ) -> Result<T, CliError> {
         let auth = auth.map(|auth| (REGISTRY_AUTH, auth));
-        let response = self.send_with(auth.as_slice(), Method::POST, path, json(body)?, ANSWER_TIMEOUT).await?;
+        let response = self.send_with(auth.as_slice(), Method::POST, path, json(body)?, RESPONSE_TIMEOUT).await?;
         decode(&collect(response).await?)
     }
 
@@ -116,12 +116,12 @@ impl Client {
     pub(crate) async fn upgrade<B: Serialize>(&self, path: &str, body: &B) -> Result<Hijacked, CliError> {
         let headers =
             [(CONNECTION, "Upgrade"), (UPGRADE, "tcp"), (hyper::header::HeaderName::from_static(MARK_END), "1")];
-        let response = self.send_with(&headers, Method::POST, path, json(body)?, ANSWER_TIMEOUT).await?;
+        let response = self.send_with(&headers, Method::POST, path, json(body)?, RESPONSE_TIMEOUT).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(CliError::Failed("the daemon did not switch protocols".to_owned()));
         }
         let marks_end = response.headers().contains_key(MARK_END);
-        let connection = hyper::upgrade::on(response).await.map_err(|error| self.broken(&error))?;
+        let connection = hyper::upgrade::on(response).await.map_err(|error| self.connection_error(&error))?;
         Ok(Hijacked { connection: TokioIo::new(connection), marks_end })
     }
 
@@ -132,12 +132,12 @@ impl Client {
         body: &B,
         to: &mut W,
     ) -> Result<u64, CliError> {
-        write_to(self.send(Method::POST, path, json(body)?, ANSWER_TIMEOUT).await?, to).await
+        write_to(self.send(Method::POST, path, json(body)?, RESPONSE_TIMEOUT).await?, to).await
     }
 
     /// Sends a GET request and writes the answer to `to` while it arrives. Returns the number of bytes.
     pub(crate) async fn get_to<W: Write>(&self, path: &str, to: &mut W) -> Result<u64, CliError> {
-        write_to(self.send(Method::GET, path, empty(), ANSWER_TIMEOUT).await?, to).await
+        write_to(self.send(Method::GET, path, empty(), RESPONSE_TIMEOUT).await?, to).await
     }
 
     /// Returns a registry's data about an image, fetched with credentials if there are any.
@@ -149,7 +149,7 @@ impl Client {
         // The daemon expects slashes and colons unescaped in this path.
         let path = format!("/distribution/{image}/json");
         let auth = auth.map(|auth| (REGISTRY_AUTH, auth));
-        let response = self.send_with(auth.as_slice(), Method::GET, &path, empty(), ANSWER_TIMEOUT).await?;
+        let response = self.send_with(auth.as_slice(), Method::GET, &path, empty(), RESPONSE_TIMEOUT).await?;
         decode(&collect(response).await?)
     }
 
@@ -162,26 +162,26 @@ impl Client {
 
     /// Sends a DELETE request.
     pub(crate) async fn delete(&self, path: &str) -> Result<(), CliError> {
-        let response = self.send(Method::DELETE, path, empty(), ANSWER_TIMEOUT).await?;
+        let response = self.send(Method::DELETE, path, empty(), RESPONSE_TIMEOUT).await?;
         collect(response).await.map(drop)
     }
 
     /// Sends a GET request and returns the body, for answers that are read while they arrive.
     pub(crate) async fn stream(&self, path: &str) -> Result<Incoming, CliError> {
-        Ok(self.send(Method::GET, path, empty(), ANSWER_TIMEOUT).await?.into_body())
+        Ok(self.send(Method::GET, path, empty(), RESPONSE_TIMEOUT).await?.into_body())
     }
 
     /// Sends a POST request without a body, with registry credentials if there are any. Returns the body of the answer,
     /// which is read while it arrives.
     pub(crate) async fn post_stream(&self, auth: Option<&str>, path: &str) -> Result<Incoming, CliError> {
         let auth = auth.map(|auth| (REGISTRY_AUTH, auth));
-        let response = self.send_with(auth.as_slice(), Method::POST, path, empty(), ANSWER_TIMEOUT).await?;
+        let response = self.send_with(auth.as_slice(), Method::POST, path, empty(), RESPONSE_TIMEOUT).await?;
         Ok(response.into_body())
     }
 
     /// Sends a HEAD request, and returns one header of the answer.
     pub(crate) async fn header(&self, path: &str, name: &str) -> Result<Vec<u8>, CliError> {
-        let response = self.send(Method::HEAD, path, empty(), ANSWER_TIMEOUT).await?;
+        let response = self.send(Method::HEAD, path, empty(), RESPONSE_TIMEOUT).await?;
         let value = response.headers().get(name).map(|value| value.as_bytes().to_vec());
         value.ok_or_else(|| CliError::Failed(format!("the daemon's answer has no header {name}")))
     }
@@ -215,8 +215,9 @@ impl Client {
         timeout: Duration,
     ) -> Result<Response<Incoming>, CliError> {
         let stream = self.connect().await?;
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| self.broken(&error))?;
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+            .await
+            .map_err(|error| self.connection_error(&error))?;
         let connection = tokio::spawn(connection.with_upgrades());
         let request = Request::builder()
             .method(method)
@@ -236,20 +237,20 @@ impl Client {
                 // sent.
                 let ended = tokio::time::timeout(REASON_TIMEOUT, connection).await;
                 return Err(match ended {
-                    Ok(Ok(Err(reason))) => self.broken(&reason),
-                    Ok(_) | Err(_) => self.broken(&error),
+                    Ok(Ok(Err(reason))) => self.connection_error(&reason),
+                    Ok(_) | Err(_) => self.connection_error(&error),
                 });
             }
         };
         let is_done = response.status().is_success() || response.status() == StatusCode::SWITCHING_PROTOCOLS;
-        if is_done { Ok(response) } else { Err(refusal(response).await) }
+        if is_done { Ok(response) } else { Err(response_error(response).await) }
     }
 
     async fn connect(&self) -> Result<Box<dyn Stream>, CliError> {
         let socket = match &self.target {
             Target::Unix(path) => path.as_path(),
             Target::Ssh(remote) => {
-                self.forwarded.get_or_try_init(|| ssh::Forwarded::open("ssh".as_ref(), remote)).await?.socket()
+                self.forwarded.get_or_try_init(|| ssh::ForwardedSocket::open("ssh".as_ref(), remote)).await?.socket()
             }
             Target::Tcp(tcp, tls) => {
                 let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.connect_tcp(tcp, tls.as_ref())).await;
@@ -269,7 +270,7 @@ impl Client {
         let name = tcp.host.clone().try_into();
         let name = name.map_err(|_| CliError::Misused(format!("'{}' is not a valid host name", tcp.host)))?;
         let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
-        Ok(Box::new(stream.map_err(|error| self.broken(&error))?))
+        Ok(Box::new(stream.map_err(|error| self.connection_error(&error))?))
     }
 
     fn unreachable(&self, source: io::Error) -> CliError {
@@ -277,7 +278,7 @@ impl Client {
     }
 
     /// Returns an error that explains why a connection failed.
-    fn broken(&self, error: &(dyn std::error::Error + 'static)) -> CliError {
+    fn connection_error(&self, error: &(dyn std::error::Error + 'static)) -> CliError {
         let is_unread = error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_parse);
         let reason = match &self.target {
             Target::Tcp(_, Some(files)) => tls::explain(error, files),
@@ -297,7 +298,7 @@ pub(crate) fn escape(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }
 
-async fn refusal(response: Response<Incoming>) -> CliError {
+async fn response_error(response: Response<Incoming>) -> CliError {
     let status = response.status();
     let body = match collect(response).await {
         Ok(body) => body,
@@ -314,8 +315,8 @@ async fn refusal(response: Response<Incoming>) -> CliError {
 }
 
 async fn collect(response: Response<Incoming>) -> Result<Bytes, CliError> {
-    let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX);
-    match tokio::time::timeout(ANSWER_TIMEOUT, body.collect()).await {
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
+    match tokio::time::timeout(RESPONSE_TIMEOUT, body.collect()).await {
         Ok(Ok(collected)) => Ok(collected.to_bytes()),
         Ok(Err(error)) => Err(CliError::Failed(format!("failed to read the daemon's answer: {error}"))),
         Err(_) => Err(CliError::Failed("the daemon's answer did not end in time".to_owned())),
@@ -326,7 +327,7 @@ async fn write_to<W: Write>(response: Response<Incoming>, to: &mut W) -> Result<
     let mut answer = response.into_body();
     let mut bytes = 0;
     loop {
-        let frame = tokio::time::timeout(ANSWER_TIMEOUT, answer.frame()).await;
+        let frame = tokio::time::timeout(RESPONSE_TIMEOUT, answer.frame()).await;
         let frame = frame.map_err(|_| CliError::Failed("the daemon's answer did not end in time".to_owned()))?;
         let Some(frame) = frame else { break };
         let frame = frame.map_err(|error| CliError::Failed(format!("failed to read the daemon's answer: {error}")))?;

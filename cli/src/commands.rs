@@ -96,7 +96,7 @@ pub(crate) enum Command {
     /// Fetch the logs of a service or task
     Logs(service::logs::LogsArgs),
     /// Replace the tasks of a service, as an update does
-    Restart(service::update::OneArgs),
+    Restart(service::update::SingleServiceArgs),
     /// Execute a command in a running task on any node
     Exec(exec::ExecArgs),
     /// Connect to the input and output of a running task on any node
@@ -171,7 +171,7 @@ impl MembershipCommand {
 impl Command {
     /// Returns true if the command only shows objects that the user names. Suggestions for misspelled names are then
     /// safe.
-    pub(crate) fn looks_up(&self) -> bool {
+    pub(crate) fn is_read_only(&self) -> bool {
         use {node::NodeCommand as Node, service::ServiceCommand as Service};
         match self {
             Self::Node(command) => matches!(command, Node::Ps(_) | Node::Inspect(_)),
@@ -196,7 +196,7 @@ impl Command {
             Self::Volume(command) => command.run(client).await,
             Self::Login(args) => login::run(client, args).await,
             Self::Logout(args) => logout::run(args).await,
-            Self::Images(args) => image::ls::everywhere(client, args).await,
+            Self::Images(args) => image::ls::run_on_all_nodes(client, args).await,
             Self::Pull(args) => image::pull::run(client, args).await,
             Self::Push(args) => image::push::run(client, args).await,
             Self::Save(args) => image::save::run(client, args).await,

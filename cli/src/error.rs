@@ -17,7 +17,7 @@ pub(crate) enum CliError {
         message: String,
     },
     /// The daemon's socket or port does not accept connections.
-    #[error("cannot connect to the shoal daemon at {daemon}: {source}; {}", way_to(source))]
+    #[error("cannot connect to the shoal daemon at {daemon}: {source}; {}", connect_hint(source))]
     Unreachable {
         /// Address of the daemon.
         daemon: String,
@@ -32,7 +32,7 @@ pub(crate) enum CliError {
     Misused(String),
     /// The executed program ended with this status. It has printed its own errors.
     #[error("")]
-    Ended(u8),
+    Exited(u8),
     /// The user has left a program by the detach keys. The words are those of Docker's client.
     #[error("read escape sequence")]
     Detached,
@@ -42,7 +42,7 @@ pub(crate) enum CliError {
 }
 
 /// Returns advice for a failed attempt to connect.
-fn way_to(source: &io::Error) -> &'static str {
+fn connect_hint(source: &io::Error) -> &'static str {
     match source.kind() {
         io::ErrorKind::PermissionDenied => "are you root, or may you write to the socket?",
         _ => "is shoald running, and does -H, SHOAL_HOST or DOCKER_HOST name where it listens?",
@@ -55,7 +55,7 @@ impl CliError {
         match self {
             Self::Daemon { .. } | Self::Unreachable { .. } | Self::Template(_) | Self::Detached | Self::Failed(_) => 1,
             Self::Misused(_) => 2,
-            Self::Ended(status) => *status,
+            Self::Exited(status) => *status,
         }
     }
 
@@ -64,7 +64,7 @@ impl CliError {
         match self {
             Self::Daemon { status, message } => Self::Daemon { status, message: format!("{message}\n{hint}") },
             Self::Failed(text) => Self::Failed(format!("{text}\n{hint}")),
-            Self::Unreachable { .. } | Self::Template(_) | Self::Misused(_) | Self::Ended(_) | Self::Detached => self,
+            Self::Unreachable { .. } | Self::Template(_) | Self::Misused(_) | Self::Exited(_) | Self::Detached => self,
         }
     }
 

@@ -93,7 +93,7 @@ fn run(cli: Cli) -> Result<(), CliError> {
     let result = runtime.block_on(async {
         // Commands that change something get no suggestions, because a user might follow one and change the wrong
         // object.
-        let looks_up = cli.command.looks_up();
+        let looks_up = cli.command.is_read_only();
         match cli.command.run(&client).await {
             Err(error) if looks_up => match hint::find(&client, &error).await {
                 Some(hint) => Err(error.with(&hint)),

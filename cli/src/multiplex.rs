@@ -10,7 +10,7 @@ use shoal_protocol::docker_api::frame;
 use crate::error::CliError;
 use crate::output::written;
 
-/// The stream that a piece of output was written to.
+/// The stream that a frame was written to.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Stream {
     Stdout,
@@ -30,37 +30,37 @@ impl Stream {
     }
 }
 
-/// Writes the output in an answer of the daemon to the streams of this process, each piece as `change` returns it.
+/// Writes the output in an answer of the daemon to the streams of this process, each frame as `change` returns it.
 pub(crate) async fn show(
     mut body: Incoming,
     mut change: impl AsyncFnMut(Vec<u8>) -> Result<Vec<u8>, CliError>,
 ) -> Result<(), CliError> {
-    let mut pieces = Pieces::default();
+    let mut frames = FrameDecoder::default();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| CliError::Failed(format!("the output ended early: {error}")))?;
         let Ok(data) = frame.into_data() else { continue };
-        pieces.feed(&data);
-        while let Some((stream, bytes)) = pieces.next()? {
+        frames.feed(&data);
+        while let Some((stream, bytes)) = frames.next()? {
             stream.write(&change(bytes).await?)?;
         }
     }
-    pieces.end()
+    frames.finish()
 }
 
-/// Splits an answer of the daemon into pieces of output.
+/// Splits an answer of the daemon into frames of output.
 #[derive(Default)]
-pub(crate) struct Pieces {
+pub(crate) struct FrameDecoder {
     buffer: Vec<u8>,
 }
 
-impl Pieces {
+impl FrameDecoder {
     /// Appends bytes that have arrived.
     pub(crate) fn feed(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Fails if the output ended in the middle of a piece.
-    pub(crate) fn end(&self) -> Result<(), CliError> {
+    /// Fails if the output ended in the middle of a frame.
+    pub(crate) fn finish(&self) -> Result<(), CliError> {
         if self.buffer.is_empty() {
             Ok(())
         } else {
@@ -68,7 +68,7 @@ impl Pieces {
         }
     }
 
-    /// Returns the next complete piece; `None` if more bytes are needed.
+    /// Returns the next complete frame; `None` if more bytes are needed.
     pub(crate) fn next(&mut self) -> Result<Option<(Stream, Vec<u8>)>, CliError> {
         let decoded =
             frame::decode(&self.buffer).map_err(|error| CliError::Failed(format!("the daemon's answer is {error}")))?;
@@ -90,21 +90,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_multiplex_is_taken_apart_wherever_it_was_cut() {
+    fn frames_are_decoded_however_the_stream_is_chunked() {
         let bytes = b"\x01\0\0\0\0\0\0\x03abc\x02\0\0\0\0\0\0\x01x";
         for cut in 0..bytes.len() {
-            let mut pieces = Pieces::default();
+            let mut frames = FrameDecoder::default();
             let mut got = Vec::new();
             for part in [&bytes[..cut], &bytes[cut..]] {
-                pieces.feed(part);
-                while let Some(piece) = pieces.next().unwrap() {
-                    got.push(piece);
+                frames.feed(part);
+                while let Some(frame) = frames.next().unwrap() {
+                    got.push(frame);
                 }
             }
-            pieces.end().unwrap();
+            frames.finish().unwrap();
             assert_eq!(got, [(Stream::Stdout, b"abc".to_vec()), (Stream::Stderr, b"x".to_vec())]);
         }
-        let mut pieces = Pieces { buffer: b"{\"message\"".to_vec() };
-        assert!(pieces.next().is_err() && pieces.end().is_err());
+        let mut frames = FrameDecoder { buffer: b"{\"message\"".to_vec() };
+        assert!(frames.next().is_err() && frames.finish().is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Input from the user: hidden texts and confirmations.
+//! Prompts for passwords, passphrases and confirmations.
 
 use std::fs;
 use std::io::{BufRead, IsTerminal, Read, stdin};
@@ -20,7 +20,7 @@ pub(crate) fn read_hidden(prompt: &str) -> std::io::Result<String> {
     let input = stdin();
     let _hidden = if input.is_terminal() {
         eprint!("{prompt}: ");
-        Some(Hidden::start()?)
+        Some(NoEcho::start()?)
     } else {
         None
     };
@@ -122,11 +122,11 @@ fn prompt(is_new: bool) -> std::io::Result<String> {
 }
 
 /// A terminal without echo. Dropping this value restores the terminal.
-struct Hidden {
+struct NoEcho {
     before: Termios,
 }
 
-impl Hidden {
+impl NoEcho {
     fn start() -> std::io::Result<Self> {
         let before = tcgetattr(stdin().as_fd())?;
         let mut hidden = before.clone();
@@ -137,7 +137,7 @@ impl Hidden {
     }
 }
 
-impl Drop for Hidden {
+impl Drop for NoEcho {
     fn drop(&mut self) {
         let _ = tcsetattr(stdin().as_fd(), OptionalActions::Now, &self.before);
     }

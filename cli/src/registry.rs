@@ -26,7 +26,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 const TOKEN_USER: &str = "<token>";
 /// The variable with credentials that are preferred to stored ones, as CI jobs set it. Source: Docker CLI 28.3,
 /// `DockerEnvConfigKey`.
-const VARIABLE: &str = "DOCKER_AUTH_CONFIG";
+const AUTH_CONFIG_VARIABLE: &str = "DOCKER_AUTH_CONFIG";
 
 /// Flags of `service create` and `service update` that are about registries.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
@@ -60,7 +60,7 @@ struct StoredImage {
     repo_digests: Vec<String>,
 }
 
-/// An image that its registry did not tell the digest of. It prints as the warning of Docker's client, with the cause.
+/// An image whose digest could not be resolved. It prints as the warning of Docker's client, with the cause.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "image {image} could not be accessed on a registry to record\nits digest. Each node will access {image} \
@@ -113,7 +113,7 @@ async fn is_loaded(client: &Client, reference: &Reference) -> bool {
 pub(crate) async fn has_new_image(client: &Client, service: &str) -> Result<bool, CliError> {
     match client.get::<Value>(&format!("/shoal/services/{}/image", crate::client::escape(service))).await {
         Ok(answer) => Ok(answer["Changed"] == true),
-        // Daemons before 0.3 do not look.
+        // Daemons before 0.3 do not have this route.
         Err(CliError::Daemon { status: 404 | 501, .. }) => Ok(false),
         Err(error) => Err(error),
     }
@@ -145,9 +145,9 @@ pub(crate) async fn header(image: &str, args: RegistryArgs) -> Result<Option<Str
     let reference =
         Reference::parse(image).ok_or_else(|| CliError::Misused(format!("invalid reference format: '{image}'")))?;
     let registry = reference.registry();
-    let auth = match std::env::var(VARIABLE).ok().and_then(|text| from_variable(&text, registry)) {
+    let auth = match std::env::var(AUTH_CONFIG_VARIABLE).ok().and_then(|text| from_variable(&text, registry)) {
         Some(auth) => auth,
-        None => credentials(&Files::read()?, registry).await?,
+        None => credentials(&DockerConfig::read()?, registry).await?,
     };
     let json = serde_json::to_vec(&auth).map_err(|error| CliError::Failed(error.to_string()))?;
     Ok(Some(URL_SAFE.encode(json)))
@@ -156,15 +156,15 @@ pub(crate) async fn header(image: &str, args: RegistryArgs) -> Result<Option<Str
 /// The credentials that `docker login` stores. Source: Docker CLI, `config.json`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Files {
-    auths: std::collections::BTreeMap<String, Kept>,
+struct DockerConfig {
+    auths: std::collections::BTreeMap<String, StoredAuth>,
     creds_store: String,
     cred_helpers: std::collections::BTreeMap<String, String>,
 }
 
 #[derive(Debug, Default, Clone, Deserialize)]
 #[serde(default)]
-struct Kept {
+struct StoredAuth {
     auth: String,
     username: String,
     password: String,
@@ -184,7 +184,7 @@ fn without_nulls(value: Value) -> Value {
     fields.into_iter().filter(|(_, field)| !field.is_null()).map(|(name, field)| (name, without_nulls(field))).collect()
 }
 
-impl Files {
+impl DockerConfig {
     fn read() -> Result<Self, CliError> {
         let Some(path) = path() else { return Ok(Self::default()) };
         let failed =
@@ -199,7 +199,7 @@ impl Files {
         }
         let bytes = std::fs::read(&path).map_err(|error| failed(&error))?;
         let text = shoal_protocol::text::decode(&bytes).map_err(|error| failed(&error))?;
-        serde_json::from_value(without_nulls(parse_file(&text).map_err(|error| failed(&place(&error)))?))
+        serde_json::from_value(without_nulls(parse_file(&text).map_err(|error| failed(&error_position(&error)))?))
             .map_err(|_| failed(&"it does not have the form of Docker's config.json"))
     }
 
@@ -231,7 +231,7 @@ impl Files {
 }
 
 /// Describes the position of a syntax error without quoting the content, which may be secret.
-fn place(error: &serde_json::Error) -> String {
+fn error_position(error: &serde_json::Error) -> String {
     format!("malformed at line {}, column {}", error.line(), error.column())
 }
 
@@ -246,14 +246,14 @@ pub(crate) fn key_of(registry: &str) -> &str {
     if registry == HUB { HUB_KEY } else { registry }
 }
 
-/// Returns the credentials for a registry in the text of [`VARIABLE`]. If it cannot be read, stored credentials are
+/// Returns the credentials for a registry in the text of [`AUTH_CONFIG_VARIABLE`]. If it cannot be read, stored credentials are
 /// used after a warning, as Docker's client does.
 fn from_variable(text: &str, registry: &str) -> Option<RegistryAuth> {
     if text.is_empty() {
         return None;
     }
     let key = key_of(registry);
-    let found = serde_json::from_str::<Files>(text).map_err(|error| place(&error));
+    let found = serde_json::from_str::<DockerConfig>(text).map_err(|error| error_position(&error));
     match found.and_then(|files| files.find(key).map_err(|error| error.to_string())) {
         Ok(auth) if auth.is_empty() => None,
         Ok(mut auth) => {
@@ -261,7 +261,7 @@ fn from_variable(text: &str, registry: &str) -> Option<RegistryAuth> {
             Some(auth)
         }
         Err(error) => {
-            eprintln!("WARNING: failed to read the credentials in {VARIABLE}: {error}; using stored ones");
+            eprintln!("WARNING: failed to read the credentials in {AUTH_CONFIG_VARIABLE}: {error}; using stored ones");
             None
         }
     }
@@ -276,13 +276,13 @@ pub(crate) fn named(server: Option<&str>) -> String {
 
 /// Returns the login that is stored for a registry; an empty one if there is none.
 pub(crate) async fn stored(registry: &str) -> Result<RegistryAuth, CliError> {
-    credentials(&Files::read()?, registry).await
+    credentials(&DockerConfig::read()?, registry).await
 }
 
-async fn credentials(files: &Files, registry: &str) -> Result<RegistryAuth, CliError> {
+async fn credentials(files: &DockerConfig, registry: &str) -> Result<RegistryAuth, CliError> {
     let key = key_of(registry);
     let helper = files.helper(key);
-    let mut auth = if helper.is_empty() { files.find(key)? } else { ask_helper(helper, key).await? };
+    let mut auth = if helper.is_empty() { files.find(key)? } else { query_helper(helper, key).await? };
     if !auth.is_empty() {
         auth.serveraddress = key.to_owned();
     }
@@ -290,7 +290,7 @@ async fn credentials(files: &Files, registry: &str) -> Result<RegistryAuth, CliE
 }
 
 /// Requests credentials from a helper.
-async fn ask_helper(helper: &str, key: &str) -> Result<RegistryAuth, CliError> {
+async fn query_helper(helper: &str, key: &str) -> Result<RegistryAuth, CliError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Answer {
@@ -301,7 +301,10 @@ async fn ask_helper(helper: &str, key: &str) -> Result<RegistryAuth, CliError> {
         return Ok(RegistryAuth::default());
     };
     let answer: Answer = serde_json::from_slice(&answer).map_err(|error| {
-        CliError::Failed(format!("docker-credential-{helper} gave no credentials for {key}: {}", place(&error)))
+        CliError::Failed(format!(
+            "docker-credential-{helper} gave no credentials for {key}: {}",
+            error_position(&error)
+        ))
     })?;
     let mut auth = RegistryAuth::default();
     if answer.username == TOKEN_USER {
@@ -319,7 +322,7 @@ mod tests {
 
     use super::*;
 
-    fn files(json: Value) -> Files {
+    fn files(json: Value) -> DockerConfig {
         serde_json::from_value(json).unwrap()
     }
 

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use crate::client::{Client, Hijacked};
 use crate::error::CliError;
-use crate::multiplex::{Pieces, Stream};
+use crate::multiplex::{FrameDecoder, Stream};
 use crate::terminal::{self, RawTerminal, signalled};
 
 /// Number of bytes that are read at once.
@@ -21,9 +21,9 @@ const BUFFER_BYTES: usize = 32 * 1024;
 /// Number of attempts to set the size of a new terminal, because an engine may answer before the program has started.
 const RESIZE_ATTEMPTS: u32 = 250;
 /// Time between two attempts.
-const RESIZE_PAUSE: Duration = Duration::from_millis(20);
+const RESIZE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-const BROKEN_OFF: &str = "the output broke off before its end: a connection failed, or it was read too slowly";
+const TRUNCATED_OUTPUT: &str = "the output broke off before its end: a connection failed, or it was read too slowly";
 
 /// The user's connection with a program.
 pub(crate) struct Session<'a> {
@@ -46,23 +46,23 @@ pub(crate) fn check_input(is_typed: bool, tty: bool) -> Result<(), CliError> {
 
 impl Session<'_> {
     /// Forwards the program's output from an upgraded connection until it ends, and the user's input to it. Calls
-    /// `heard` after each piece of output.
-    pub(crate) async fn hold(&self, hijacked: Hijacked, heard: impl Fn()) -> Result<(), CliError> {
+    /// `on_output` after each frame.
+    pub(crate) async fn relay(&self, hijacked: Hijacked, on_output: impl Fn()) -> Result<(), CliError> {
         let Hijacked { connection, marks_end } = hijacked;
         let (from, to) = tokio::io::split(connection);
         let is_typed = self.keys.is_some();
         if !self.tty {
             return tokio::select! {
-                output = show(from, false, marks_end, heard) => output,
-                never = pass_on(to, is_typed, None) => never,
+                output = show(from, false, marks_end, on_output) => output,
+                never = forward_input(to, is_typed, None) => never,
             };
         }
         let failed = |error| CliError::Failed(format!("failed to switch the terminal to raw mode: {error}"));
         // Restores the terminal when it is dropped, however this function ends.
         let _raw = if is_typed { Some(RawTerminal::open().map_err(failed)?) } else { None };
         tokio::select! {
-            output = show(from, true, false, heard) => output,
-            left = pass_on(to, is_typed, self.keys.clone().map(Watch::new)) => left,
+            output = show(from, true, false, on_output) => output,
+            left = forward_input(to, is_typed, self.keys.clone().map(Watch::new)) => left,
             ended = signalled() => ended,
             never = self.follow_size() => never,
         }
@@ -77,7 +77,7 @@ impl Session<'_> {
                 let path = format!("{}/resize?h={rows}&w={columns}", self.path);
                 while attempts > 0 && self.client.post::<_, Value>(&path, &Value::Null).await.is_err() {
                     attempts -= 1;
-                    sleep(RESIZE_PAUSE).await;
+                    sleep(RESIZE_RETRY_DELAY).await;
                 }
             }
             changes.recv().await;
@@ -91,31 +91,35 @@ async fn show(
     mut from: impl AsyncRead + Unpin,
     is_raw: bool,
     marks_end: bool,
-    heard: impl Fn(),
+    on_output: impl Fn(),
 ) -> Result<(), CliError> {
     let mut is_whole = !marks_end;
     let mut buffer = vec![0; BUFFER_BYTES];
-    let mut pieces = Pieces::default();
+    let mut frames = FrameDecoder::default();
     loop {
         let count = from.read(&mut buffer).await;
         match count.map_err(|error| CliError::Failed(format!("the output ended early: {error}")))? {
-            0 if is_whole => return pieces.end(),
-            0 => return Err(CliError::Failed(BROKEN_OFF.to_owned())),
+            0 if is_whole => return frames.finish(),
+            0 => return Err(CliError::Failed(TRUNCATED_OUTPUT.to_owned())),
             count if is_raw => Stream::Stdout.write(&buffer[..count])?,
             count => {
-                pieces.feed(&buffer[..count]);
-                while let Some((stream, bytes)) = pieces.next()? {
+                frames.feed(&buffer[..count]);
+                while let Some((stream, bytes)) = frames.next()? {
                     is_whole |= bytes.is_empty();
                     stream.write(&bytes)?;
                 }
             }
         }
-        heard();
+        on_output();
     }
 }
 
 /// Forwards standard input to the program if `is_typed` is set. Only returns if the user presses the detach keys.
-async fn pass_on(mut to: impl AsyncWrite + Unpin, is_typed: bool, mut watch: Option<Watch>) -> Result<(), CliError> {
+async fn forward_input(
+    mut to: impl AsyncWrite + Unpin,
+    is_typed: bool,
+    mut watch: Option<Watch>,
+) -> Result<(), CliError> {
     let stdin = io::stdin().as_fd().try_clone_to_owned();
     let stdin = stdin.map_err(|error| CliError::Failed(format!("failed to open standard input: {error}")))?;
     let mut stdin = File::from_std(stdin.into());

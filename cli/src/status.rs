@@ -19,13 +19,13 @@ pub(crate) struct Status {
     pub(crate) warnings: Vec<String>,
     pub(crate) notes: Vec<String>,
     /// Services that lack tasks; `None` if the daemon does not tell, as version 0.1.
-    pub(crate) services: Option<Vec<LackingService>>,
+    pub(crate) services: Option<Vec<UnderReplicatedService>>,
 }
 
 /// A service that has fewer running tasks than it should.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(crate) struct LackingService {
+pub(crate) struct UnderReplicatedService {
     pub(crate) name: String,
     pub(crate) running: u64,
     pub(crate) desired: u64,
@@ -66,12 +66,12 @@ pub(crate) struct Link {
 
 impl Status {
     /// Returns true if the cluster has no problems. Services may have some.
-    pub(crate) fn is_well(&self) -> bool {
+    pub(crate) fn is_healthy(&self) -> bool {
         self.quorum && self.agree && self.warnings.is_empty()
     }
 
     /// Returns the names of the voters that do not answer.
-    pub(crate) fn silent_voters(&self) -> Vec<&str> {
+    pub(crate) fn unreachable_voters(&self) -> Vec<&str> {
         let silent = self.voters.iter().filter_map(|voter| {
             let node = self.nodes.iter().find(|node| node.id == *voter);
             node.map_or(Some(voter.as_str()), |node| (node.state != "ready").then_some(node.hostname.as_str()))

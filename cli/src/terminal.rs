@@ -48,5 +48,5 @@ pub(crate) async fn signalled() -> Result<(), CliError> {
         _ = hangup.recv() => SignalKind::hangup(),
     };
     // Shells use this exit status for a process that was ended by a signal.
-    Err(CliError::Ended(128 + signal.as_raw_value() as u8))
+    Err(CliError::Exited(128 + signal.as_raw_value() as u8))
 }

@@ -18,7 +18,7 @@ pub(crate) fn now_nanos() -> i128 {
 
 /// Parses a time in RFC 3339 format of which parts may be missing: the zone is UTC then, and missing parts of the time
 /// of day are 0.
-fn parse_moment(text: &str) -> Option<i128> {
+fn parse_timestamp(text: &str) -> Option<i128> {
     let (date, time) = text.split_once(['T', 't', ' ']).unwrap_or((text, "00"));
     let (time, zone) = time.split_at(time.find(['Z', 'z', '+', '-']).unwrap_or(time.len()));
     let missing = [":00:00", ":00", ""].get(time.matches(':').count())?;
@@ -26,10 +26,10 @@ fn parse_moment(text: &str) -> Option<i128> {
 }
 
 /// Parses a point in time or an age such as `10m`. Returns seconds since 1970 with a fraction, as the API expects them.
-pub(crate) fn api_moment(text: &str) -> Result<String, String> {
+pub(crate) fn api_timestamp(text: &str) -> Result<String, String> {
     let nanos = if let Ok(back) = text.parse::<Nanos>() {
         now_nanos() - i128::from(back.0)
-    } else if let Some(moment) = parse_moment(text) {
+    } else if let Some(moment) = parse_timestamp(text) {
         moment
     } else if let Ok(secs) = text.parse::<u32>() {
         i128::from(secs) * SECOND_NANOS
@@ -40,9 +40,9 @@ pub(crate) fn api_moment(text: &str) -> Result<String, String> {
     Ok(format!("{}.{:09}", nanos / SECOND_NANOS, nanos % SECOND_NANOS))
 }
 
-/// Parses the value of `--since` as [`api_moment`] does. As with Docker, `0` is the first moment, and not no time back.
+/// Parses the value of `--since` as [`api_timestamp`] does. As with Docker, `0` is the first moment, and not no time back.
 pub(crate) fn api_since(text: &str) -> Result<String, String> {
-    api_moment(if text == "0" { "1970-01-01T00:00:00Z" } else { text })
+    api_timestamp(if text == "0" { "1970-01-01T00:00:00Z" } else { text })
 }
 
 /// Converts RFC 3339 to the format in which Docker's client prints times for people.
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_moment_may_be_missing() {
+    fn a_timestamp_may_lack_its_zone_and_time_of_day() {
         for (text, want) in [
             ("2000-02-29T00:00:00.5+00:00", Some(951_782_400_500_000_000)),
             ("2000-02-29T00:00:00.5", Some(951_782_400_500_000_000)),
@@ -73,17 +73,17 @@ mod tests {
             ("2000", None),
             ("", None),
         ] {
-            assert_eq!(parse_moment(text), want, "{text}");
+            assert_eq!(parse_timestamp(text), want, "{text}");
         }
     }
 
     #[test]
-    fn moments_are_passed_on_as_seconds() {
-        assert_eq!(api_moment("2026-11-23T01:51:42.5Z").unwrap(), "1795398702.500000000");
-        assert_eq!(api_moment("1795398702").unwrap(), "1795398702.000000000");
-        assert!(api_moment("10m").is_ok());
+    fn timestamps_are_sent_as_seconds() {
+        assert_eq!(api_timestamp("2026-11-23T01:51:42.5Z").unwrap(), "1795398702.500000000");
+        assert_eq!(api_timestamp("1795398702").unwrap(), "1795398702.000000000");
+        assert!(api_timestamp("10m").is_ok());
         assert_eq!(api_since("0").unwrap(), "0.000000000");
-        assert!(api_moment("yesterday").is_err());
+        assert!(api_timestamp("yesterday").is_err());
     }
 
     #[test]

@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn two_looks_tell_how_busy_a_task_is() {
+    fn processor_load_is_computed_from_two_readings() {
         let first = Usages::default().next(reading(1_000, 500, "a"));
         assert_eq!(first.processor_text("t"), None);
         for (second, want) in [

@@ -64,7 +64,7 @@ impl Browser {
 
     /// Opens a page and waits until it is loaded.
     pub fn open(&self, url: &str) -> Result<()> {
-        self.tell("/url", &json!({"url": url})).map(drop)
+        self.post("/url", &json!({"url": url})).map(drop)
     }
 
     /// Sets the size of the page's viewport in pixels. Widths below 600 emulate a mobile device.
@@ -75,7 +75,7 @@ impl Browser {
 
     /// Runs `script` as the body of a JavaScript function in the page and returns the function's result.
     pub fn run(&self, script: &str) -> Result<Value> {
-        self.tell("/execute/sync", &json!({"script": script, "args": []}))
+        self.post("/execute/sync", &json!({"script": script, "args": []}))
     }
 
     /// Returns the visible text of the page.
@@ -99,10 +99,10 @@ impl Browser {
     }
 
     fn devtools(&self, method: &str, params: &Value) -> Result<Value> {
-        self.tell("/goog/cdp/execute", &json!({"cmd": method, "params": params}))
+        self.post("/goog/cdp/execute", &json!({"cmd": method, "params": params}))
     }
 
-    fn tell(&self, path: &str, body: &Value) -> Result<Value> {
+    fn post(&self, path: &str, body: &Value) -> Result<Value> {
         self.send("POST", &format!("{}{path}", self.session), body, LIMIT)
     }
 

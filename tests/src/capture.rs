@@ -29,7 +29,7 @@ const TURN: Duration = Duration::from_millis(100);
 
 /// The result of a capture.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Heard {
+pub struct Captured {
     /// Number of frames. A frame is counted once on every port of the switch that it passed.
     pub frames: usize,
     /// Total size of the frames.
@@ -42,7 +42,7 @@ pub struct Heard {
 #[derive(Debug)]
 pub struct Capture {
     stop: Arc<AtomicBool>,
-    listener: JoinHandle<Result<Heard>>,
+    listener: JoinHandle<Result<Captured>>,
 }
 
 impl Capture {
@@ -65,14 +65,14 @@ impl Capture {
     }
 
     /// Stops the capture and returns its result. Fails if any frame was lost.
-    pub fn stop(self) -> Result<Heard> {
+    pub fn stop(self) -> Result<Captured> {
         self.stop.store(true, Ordering::Relaxed);
         self.listener.join().unwrap_or_else(|_| Err(anyhow!("the listener panicked")))
     }
 }
 
-fn listen(socket: &OwnedFd, texts: &[Vec<u8>], stop: &AtomicBool) -> Result<Heard> {
-    let mut heard = Heard { hits: vec![0; texts.len()], ..Heard::default() };
+fn listen(socket: &OwnedFd, texts: &[Vec<u8>], stop: &AtomicBool) -> Result<Captured> {
+    let mut heard = Captured { hits: vec![0; texts.len()], ..Captured::default() };
     let mut frame = vec![0; FRAME_BYTES_MAX];
     loop {
         // Frames sent before the stop are in the buffer already. They are still read, but no new ones are waited for.

@@ -17,24 +17,24 @@ const AGAIN_AFTER: Duration = Duration::from_millis(250);
 /// Returns the IPv4 addresses of a name, asked from this thread's network namespace. Empty if the name is unknown.
 pub fn resolve(name: &str, limit: Duration) -> Result<BTreeSet<Ipv4Addr>> {
     let address = |data: RData| if let RData::A(address) = data { Some(address.0) } else { None };
-    Ok(ask(Name::from_ascii(name)?, RecordType::A, limit)?.into_iter().filter_map(address).collect())
+    Ok(send_query(Name::from_ascii(name)?, RecordType::A, limit)?.into_iter().filter_map(address).collect())
 }
 
 /// Returns the IPv6 addresses of a name; otherwise as [`resolve`].
 pub fn resolve_ipv6(name: &str, limit: Duration) -> Result<BTreeSet<Ipv6Addr>> {
     let address = |data: RData| if let RData::AAAA(address) = data { Some(address.0) } else { None };
-    Ok(ask(Name::from_ascii(name)?, RecordType::AAAA, limit)?.into_iter().filter_map(address).collect())
+    Ok(send_query(Name::from_ascii(name)?, RecordType::AAAA, limit)?.into_iter().filter_map(address).collect())
 }
 
 /// Returns the name of an address, or `None` if it has none; otherwise as [`resolve`].
 pub fn name_of(address: impl Into<IpAddr>, limit: Duration) -> Result<Option<String>> {
     let name = |data: RData| if let RData::PTR(name) = data { Some(name.0.to_ascii()) } else { None };
-    let found = ask(Name::from(address.into()), RecordType::PTR, limit)?.into_iter().find_map(name);
+    let found = send_query(Name::from(address.into()), RecordType::PTR, limit)?.into_iter().find_map(name);
     Ok(found.map(|name| name.trim_end_matches('.').to_owned()))
 }
 
 /// Sends a query until an answer arrives, because UDP may lose either; fails after `limit`.
-fn ask(name: Name, kind: RecordType, limit: Duration) -> Result<Vec<RData>> {
+fn send_query(name: Name, kind: RecordType, limit: Duration) -> Result<Vec<RData>> {
     let mut question = Message::new(rand::random(), MessageType::Query, OpCode::Query);
     question.add_query(Query::query(name.clone(), kind));
     let bytes = question.to_vec()?;

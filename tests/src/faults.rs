@@ -49,9 +49,9 @@ pub enum Fault {
     All,
 }
 
-/// A fault that lasts until [`Ongoing::end`].
+/// A fault that lasts until [`ActiveFault::end`].
 #[must_use]
-pub struct Ongoing<'a> {
+pub struct ActiveFault<'a> {
     lab: &'a Lab,
     fault: Fault,
     at: usize,
@@ -61,12 +61,12 @@ pub struct Ongoing<'a> {
 
 impl Fault {
     /// Causes the fault at a node. If it drops packets, it drops those of the next node.
-    pub fn begin(self, lab: &Lab, at: usize) -> Result<Ongoing<'_>> {
+    pub fn begin(self, lab: &Lab, at: usize) -> Result<ActiveFault<'_>> {
         self.begin_between(lab, at, at % lab.config.nodes + 1)
     }
 
     /// Causes the fault at a node. If it drops packets, it drops those of `other`.
-    pub fn begin_between(self, lab: &Lab, at: usize, other: usize) -> Result<Ongoing<'_>> {
+    pub fn begin_between(self, lab: &Lab, at: usize, other: usize) -> Result<ActiveFault<'_>> {
         let node = lab.node(at);
         // Cutting a cable takes some milliseconds, in which the node still accepts requests.
         let done = |()| Instant::now();
@@ -84,11 +84,11 @@ impl Fault {
             }
             Self::All => lab.nodes().try_for_each(|node| node.crash().map(drop)).map(done),
         }?;
-        Ok(Ongoing { lab, fault: self, at, since })
+        Ok(ActiveFault { lab, fault: self, at, since })
     }
 }
 
-impl Ongoing<'_> {
+impl ActiveFault<'_> {
     /// Ends the fault. Daemons that it ended answer again when this returns.
     pub fn end(self) -> Result<()> {
         let Self { lab, at, .. } = self;

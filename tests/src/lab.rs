@@ -239,12 +239,12 @@ impl Lab {
         let first = self.node(1);
         first.start()?;
         first.wait_answers(START_WAIT)?;
-        self.note_tokens(first)?;
+        self.record_tokens(first)?;
         self.nodes().skip(1).try_for_each(Node::start)
     }
 
     /// Stores the current join tokens of `manager`'s cluster; nodes that start later use them.
-    pub fn note_tokens(&self, manager: Node<'_>) -> Result<()> {
+    pub fn record_tokens(&self, manager: Node<'_>) -> Result<()> {
         for role in ["manager", "worker"] {
             let token = manager.shoal().ok(&["join-token", "-q", role])?;
             fs::write(self.token_file(role), token)?;

@@ -82,7 +82,7 @@ pub fn walk(lab: &Lab, archive: &Path, is_verbose: bool) -> Result<()> {
     let report = &mut Report { is_verbose, steps: 0 };
     form(lab, report).context("forming a cluster")?;
     create(lab, report, archive).context("creating a service")?;
-    look(lab, report).context("looking around")?;
+    inspect_cluster(lab, report).context("looking around")?;
     talk(lab, report).context("letting services talk")?;
     scale(lab, report, 5).context("scaling up")?;
     report.step("Scaled to 5: five containers run, and each answers through every node.");
@@ -137,7 +137,7 @@ fn create(lab: &Lab, report: &mut Report, archive: &Path) -> Result<()> {
     Ok(())
 }
 
-fn look(lab: &Lab, report: &mut Report) -> Result<()> {
+fn inspect_cluster(lab: &Lab, report: &mut Report) -> Result<()> {
     let listed = report.run(lab, 2, &["service", "ps", "http"])?;
     ensure!(listed.contains("http.1") && listed.contains("http.2"), "service ps does not list both replicas");
     let inspected = report.run(lab, 3, &["service", "inspect", "--pretty", "http"])?;

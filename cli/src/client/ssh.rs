@@ -24,7 +24,7 @@ const GREETING_BYTES_MAX: u64 = 64 << 10;
 const READY: &str = "shoal-is-connected";
 
 /// Runs its further arguments and then removes the directory `$1`, however this program has ended.
-const CLEANING: &str = r#"directory=$1; shift; trap 'rm -rf "$directory"' EXIT; trap exit HUP INT TERM; "$@""#;
+const CLEANUP_SCRIPT: &str = r#"directory=$1; shift; trap 'rm -rf "$directory"' EXIT; trap exit HUP INT TERM; "$@""#;
 
 /// A socket on another machine: `ssh://[USER@]HOST[:PORT][/PATH]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,12 +60,12 @@ impl fmt::Display for Remote {
 
 /// A local socket that leads to a remote one. It ends when this is dropped, as `ssh` then has no input any more.
 #[derive(Debug)]
-pub(super) struct Forwarded {
+pub(super) struct ForwardedSocket {
     socket: PathBuf,
     _ssh: Child,
 }
 
-impl Forwarded {
+impl ForwardedSocket {
     /// Logs in with `program`, which prints its own errors and questions.
     pub(super) async fn open(program: &Path, remote: &Remote) -> Result<Self, CliError> {
         let failed = |why: &dyn fmt::Display| CliError::Failed(format!("failed to connect to {remote}: {why}"));
@@ -75,7 +75,7 @@ impl Forwarded {
         DirBuilder::new().mode(0o700).create(&directory).map_err(|error| failed(&error))?;
         let socket = directory.join("socket");
         let mut ssh = Command::new("sh");
-        ssh.args(["-c", CLEANING, "sh"]).arg(&directory).arg(program);
+        ssh.args(["-c", CLEANUP_SCRIPT, "sh"]).arg(&directory).arg(program);
         // A shared connection would keep the forwarding after this command has ended.
         ssh.args(["-T", "-S", "none", "-o", "ExitOnForwardFailure=yes", "-o", "ConnectTimeout=30"]);
         ssh.arg("-L").arg(format!("{}:{}", socket.display(), remote.socket));
@@ -124,7 +124,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_failed_login_is_an_error_that_names_the_machine() {
-        let error = Forwarded::open(Path::new("false"), &Remote::parse("n1", "/s").unwrap()).await.unwrap_err();
+        let error = ForwardedSocket::open(Path::new("false"), &Remote::parse("n1", "/s").unwrap()).await.unwrap_err();
         assert_eq!(error.to_string(), "failed to connect to ssh://n1/s: ssh has ended; try 'ssh ssh://n1' alone");
     }
 }

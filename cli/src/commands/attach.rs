@@ -3,7 +3,7 @@
 use shoal_protocol::detach_keys::DetachKeys;
 use shoal_protocol::docker_api::Task;
 
-use crate::attach::Attended;
+use crate::attach::AttachedTask;
 use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::session;
@@ -28,11 +28,12 @@ pub(crate) async fn run(client: &Client, args: AttachArgs) -> Result<(), CliErro
     let container = &task.spec.container_spec;
     let is_typed = container.open_stdin && !args.no_stdin;
     session::check_input(is_typed, container.tty)?;
-    let attended = Attended::new(client, &task, container.tty, is_typed.then(|| args.detach_keys.unwrap_or_default()));
-    match attended.join(false).await? {
+    let attached =
+        AttachedTask::new(client, &task, container.tty, is_typed.then(|| args.detach_keys.unwrap_or_default()));
+    match attached.attach(false).await? {
         Some(outcome) => outcome.report(),
         // As with Docker, the connection ends with the input from a pipe.
         None if is_typed && !container.tty => Ok(()),
-        None => Err(attended.lost()),
+        None => Err(attached.connection_lost()),
     }
 }

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use shoal_protocol::docker_api::Task;
 use shoal_protocol::units::human_size;
 
-use self::destination::{Kind, Landing, last_name};
+use self::destination::{Destination, Kind, base_name};
 use crate::client::{Client, escape};
 use crate::error::CliError;
 
@@ -51,13 +51,13 @@ pub(crate) struct CpArgs {
 /// Copies files out of a task's container or into it.
 pub(crate) async fn run(client: &Client, args: CpArgs) -> Result<(), CliError> {
     let misused = |text: &str| Err(CliError::Misused(text.to_owned()));
-    let summary = match (in_task(&args.source), in_task(&args.destination)) {
+    let summary = match (split_task_path(&args.source), split_task_path(&args.destination)) {
         (Some((task, path)), None) => {
-            let bytes = Files::of_task(client, task).await?.fetch(path, &args).await?;
+            let bytes = ContainerFiles::for_task(client, task).await?.fetch(path, &args).await?;
             format!("Successfully copied {} to {}", human_size(bytes), args.destination)
         }
         (None, Some((task, path))) => {
-            Files::of_task(client, task).await?.send(path, &args).await?;
+            ContainerFiles::for_task(client, task).await?.send(path, &args).await?;
             format!("Successfully copied to {}", args.destination)
         }
         (Some(_), Some(_)) => {
@@ -72,32 +72,32 @@ pub(crate) async fn run(client: &Client, args: CpArgs) -> Result<(), CliError> {
 }
 
 /// Splits `TASK:PATH`. A local path with a colon has to begin with `/` or `.`.
-fn in_task(argument: &str) -> Option<(&str, &str)> {
+fn split_task_path(argument: &str) -> Option<(&str, &str)> {
     argument.split_once(':').filter(|_| !argument.starts_with(['/', '.', ':']))
 }
 
 /// A path of a container, as the daemon describes it.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Status {
+struct PathStat {
     mode: u32,
     link_target: String,
 }
 
-impl Status {
+impl PathStat {
     fn kind(&self) -> Kind {
         if self.mode & DIRECTORY == 0 { Kind::Other } else { Kind::Directory }
     }
 }
 
 /// The files of a task's container.
-struct Files<'a> {
+struct ContainerFiles<'a> {
     client: &'a Client,
     task: String,
 }
 
-impl<'a> Files<'a> {
-    async fn of_task(client: &'a Client, task: &str) -> Result<Self, CliError> {
+impl<'a> ContainerFiles<'a> {
+    async fn for_task(client: &'a Client, task: &str) -> Result<Self, CliError> {
         let task: Task = client.get(&format!("/tasks/{}", escape(task))).await?;
         Ok(Self { client, task: task.id })
     }
@@ -106,7 +106,7 @@ impl<'a> Files<'a> {
         format!("/tasks/{}/archive?path={}", escape(&self.task), escape(path))
     }
 
-    async fn status(&self, path: &str) -> Result<Status, CliError> {
+    async fn status(&self, path: &str) -> Result<PathStat, CliError> {
         let header = match self.client.header(&self.route(path), STATUS_HEADER).await {
             // An answer to HEAD has no message, so the same is asked for in full.
             Err(bare @ CliError::Daemon { .. }) => {
@@ -119,18 +119,18 @@ impl<'a> Files<'a> {
     }
 
     /// Returns the path to which a link leads, or the path itself, and what is there.
-    async fn followed(&self, path: &str) -> Result<(String, Option<Kind>), CliError> {
+    async fn resolve_link(&self, path: &str) -> Result<(String, Option<Kind>), CliError> {
         let found = async |path: &str| match self.status(path).await {
             Err(CliError::Daemon { status: 404, .. }) => Ok(None),
             status => status.map(Some),
         };
         let (path, status) = match found(path).await? {
-            Some(Status { link_target, .. }) if !link_target.is_empty() => {
+            Some(PathStat { link_target, .. }) if !link_target.is_empty() => {
                 (link_target.clone(), found(&link_target).await?)
             }
             status => (path.to_owned(), status),
         };
-        Ok((path, status.as_ref().map(Status::kind)))
+        Ok((path, status.as_ref().map(PathStat::kind)))
     }
 
     /// Copies a path out of the container. Returns the size of its archive.
@@ -145,12 +145,12 @@ impl<'a> Files<'a> {
         if args.destination == "-" {
             return self.client.get_to(&self.route(&path), &mut io::stdout()).await;
         }
-        let (destination, there) = local::followed(&args.destination)?;
-        let landing = Landing::choose((given, status.kind()), (&destination, there))?;
+        let (destination, there) = local::resolve_link(&args.destination)?;
+        let destination = Destination::choose((given, status.kind()), (&destination, there))?;
         let (archive, mut arriving) = io::pipe().map_err(failed("make a pipe"))?;
-        let name = last_name(&path).to_owned();
+        let name = base_name(&path).to_owned();
         let keeps_owners = args.archive;
-        let unpacking = tokio::task::spawn_blocking(move || local::unpack(archive, &name, &landing, keeps_owners));
+        let unpacking = tokio::task::spawn_blocking(move || local::unpack(archive, &name, &destination, keeps_owners));
         let fetched = self.client.get_to(&self.route(&path), &mut arriving).await;
         drop(arriving);
         let unpacked = unpacking.await.map_err(io::Error::other).flatten();
@@ -165,7 +165,7 @@ impl<'a> Files<'a> {
 
     /// Copies a local path into the container, or the archive on standard input.
     async fn send(&self, given: &str, args: &CpArgs) -> Result<(), CliError> {
-        let (destination, there) = self.followed(given).await?;
+        let (destination, there) = self.resolve_link(given).await?;
         if args.source == "-" {
             let input = io::stdin().as_fd().try_clone_to_owned().map_err(failed("read standard input"))?;
             return self.put(&destination, input, args).await;
@@ -175,7 +175,7 @@ impl<'a> Files<'a> {
         let source = source.map_err(failed(&unread))?;
         let is_directory = source.symlink_metadata().map_err(failed(&unread))?.is_dir();
         let kind = if is_directory { Kind::Directory } else { Kind::Other };
-        let Landing { directory, name } = Landing::choose((&args.source, kind), (&destination, there))?;
+        let Destination { directory, name } = Destination::choose((&args.source, kind), (&destination, there))?;
         let (archive, leaving) = io::pipe().map_err(failed("make a pipe"))?;
         let packing = tokio::task::spawn_blocking(move || local::pack(&source, &name, leaving));
         let sent = self.put(&directory, archive.into(), args).await;
@@ -209,9 +209,9 @@ mod tests {
 
     #[test]
     fn a_path_with_a_colon_is_local_if_it_begins_like_a_path() {
-        assert_eq!(in_task("web.1:/etc/a:b"), Some(("web.1", "/etc/a:b")));
+        assert_eq!(split_task_path("web.1:/etc/a:b"), Some(("web.1", "/etc/a:b")));
         for local in ["a", "./a:b", "/a:b", "-", ":a"] {
-            assert_eq!(in_task(local), None, "{local}");
+            assert_eq!(split_task_path(local), None, "{local}");
         }
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct EventsArgs {
     #[arg(long, value_parser = time::api_since, value_name = "TIME")]
     since: Option<String>,
     /// Stream events until this timestamp
-    #[arg(long, value_parser = time::api_moment, value_name = "TIME")]
+    #[arg(long, value_parser = time::api_timestamp, value_name = "TIME")]
     until: Option<String>,
 }
 
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_was_dropped_hears_why() {
+    fn a_dropped_reader_gets_the_reason() {
         assert_eq!(overflow(EVENT), None);
         let last = br#"{"Type":"daemon","Action":"overflow","Actor":{"Attributes":{"error":"too slow"}}}"#;
         assert_eq!(overflow(last).as_deref(), Some("too slow"));

@@ -82,12 +82,12 @@ pub(crate) async fn run(client: &Client, args: ExecArgs) -> Result<(), CliError>
         return client.post::<_, Value>(&format!("{path}/start"), &start).await.map(drop);
     }
     let session = Session { client, path, tty: args.tty, keys: typed.then(|| args.detach_keys.unwrap_or_default()) };
-    session.hold(client.upgrade(&format!("{}/start", session.path), &start).await?, || ()).await?;
+    session.relay(client.upgrade(&format!("{}/start", session.path), &start).await?, || ()).await?;
     let program: Value = client.get(&format!("{}/json", session.path)).await?;
     match program["ExitCode"].as_i64() {
         Some(0) => Ok(()),
         // An exit status has only eight bits.
-        Some(code) => Err(CliError::Ended((code & 0xff) as u8)),
+        Some(code) => Err(CliError::Exited((code & 0xff) as u8)),
         None => Err(CliError::Failed("the connection ended before the command did".to_owned())),
     }
 }

@@ -59,7 +59,7 @@ pub(crate) async fn run(client: &Client, args: LoginArgs) -> Result<(), CliError
         auth.password.clear();
         auth.identitytoken = answer.identity_token;
     }
-    if let Some(file) = credential_store::keep(&auth).await? {
+    if let Some(file) = credential_store::store(&auth).await? {
         eprintln!(
             "WARNING! Your credentials are stored unencrypted in '{}'.\nDocker's credential helpers store them safely: \
              https://docs.docker.com/go/credential-store/",

@@ -16,7 +16,7 @@ pub(crate) struct LogoutArgs {
 pub(crate) async fn run(args: LogoutArgs) -> Result<(), CliError> {
     let registry = registry::named(args.server.as_deref());
     let address = registry::key_of(&registry);
-    if credential_store::forget(&registry).await? {
+    if credential_store::erase(&registry).await? {
         print(&format!("Removing login credentials for {address}\n"))
     } else {
         print(&format!("Not logged in to {address}\n"))

@@ -37,7 +37,7 @@ pub(crate) async fn run(client: &Client, args: RecoverArgs) -> Result<(), CliErr
         let text = "a majority of the managers that vote answers: there is nothing to recover";
         return Err(CliError::Failed(text.to_owned()));
     }
-    let silent = status.silent_voters();
+    let silent = status.unreachable_voters();
     if !args.yes {
         eprint!(
             "A majority of the voters does not answer: {}.\n\

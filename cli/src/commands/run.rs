@@ -10,7 +10,7 @@ use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::{Mode, ReplicatedJob, RestartCondition, ServiceSpec};
 use shoal_protocol::{Kind, TaskState};
 
-use crate::attach::{self, Attended, LOOK_EVERY, Outcome};
+use crate::attach::{self, AttachedTask, Outcome, POLL_INTERVAL};
 use crate::client::{Client, escape};
 use crate::commands::service::warn;
 use crate::error::CliError;
@@ -97,14 +97,14 @@ pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> 
     let (result, is_kept) = tokio::select! {
         biased;
         interrupted = signalled() => (interrupted, false),
-        outcome = attend(client, &job, &args) => match outcome {
+        outcome = attach_to_job(client, &job, &args) => match outcome {
             // Nodes would go on trying to start a program that did not run.
             Ok(outcome) => (outcome.report(), !args.rm && matches!(outcome, Outcome::Exited(_))),
             Err(CliError::Detached) => {
                 eprintln!("\nthe program goes on: 'shoal attach {job}' returns to it, 'shoal service rm {job}' ends it");
                 (Ok(()), true)
             }
-            Err(interrupted @ CliError::Ended(_)) => (Err(interrupted), false),
+            Err(interrupted @ CliError::Exited(_)) => (Err(interrupted), false),
             // If the daemon cannot be asked, the program may still run, and is not stopped for that.
             Err(error) => return Err(error),
         },
@@ -166,31 +166,31 @@ fn build(args: &RunArgs) -> Result<ServiceSpec, CliError> {
 }
 
 /// Connects the user with a job's task, and waits for its end.
-async fn attend(client: &Client, job: &str, args: &RunArgs) -> Result<Outcome, CliError> {
-    let (task, began) = started(client, job).await?;
+async fn attach_to_job(client: &Client, job: &str, args: &RunArgs) -> Result<Outcome, CliError> {
+    let (task, began) = wait_for_start(client, job).await?;
     if let Some(outcome @ Outcome::NotRun(_)) = attach::outcome(&task) {
         return Ok(outcome);
     }
     let keys = args.interactive.then(|| args.detach_keys.clone().unwrap_or_default());
-    Attended::new(client, &task, args.tty, keys).join_from_start(began).await
+    AttachedTask::new(client, &task, args.tty, keys).attach_from_start(began).await
 }
 
-/// Waits until the job's task is being started, and says what it waits for. Also returns the time of the look before.
-async fn started(client: &Client, job: &str) -> Result<(Task, Instant), CliError> {
-    let mut looked = Instant::now();
+/// Waits until the job's task is being started, and says what it waits for. Also returns the time of the previous poll.
+async fn wait_for_start(client: &Client, job: &str) -> Result<(Task, Instant), CliError> {
+    let mut polled = Instant::now();
     let path = format!("/tasks?{}", query(&[Filter::new("service", job)]));
-    let mut said = String::new();
+    let mut message = String::new();
     loop {
-        let before = std::mem::replace(&mut looked, Instant::now());
+        let before = std::mem::replace(&mut polled, Instant::now());
         let tasks: Vec<Task> = client.get(&path).await?;
         match tasks.into_iter().min_by_key(|task| shoal_protocol::WallTime::parse(&task.created_at)) {
             Some(task) if task.status.state >= TaskState::Starting => return Ok((task, before)),
-            Some(task) if !remark(&task).is_empty() && remark(&task) != said => {
-                said = remark(&task).to_owned();
-                eprintln!("waiting: {}", printable(&said));
+            Some(task) if !remark(&task).is_empty() && remark(&task) != message => {
+                message = remark(&task).to_owned();
+                eprintln!("waiting: {}", printable(&message));
             }
             Some(_) | None => {}
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

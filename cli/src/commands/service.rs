@@ -34,7 +34,7 @@ pub(crate) enum ServiceCommand {
     /// Update a service
     Update(Box<update::UpdateArgs>),
     /// Revert changes to a service's configuration
-    Rollback(update::OneArgs),
+    Rollback(update::SingleServiceArgs),
     /// Scale one or multiple replicated services
     Scale(scale::ScaleArgs),
     /// Move the tasks of a service and their volumes to a node

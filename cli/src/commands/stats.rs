@@ -16,7 +16,7 @@ use crate::output::{Listing, TABLE, print, short_id};
 use crate::usage::{Usages, percent};
 
 /// Time between the starts of two readings. An engine may take a second for one.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Text for an unknown number, as in Docker's client.
 const UNKNOWN: &str = "--";
 
@@ -81,11 +81,11 @@ const LISTING: Listing = Listing {
 
 /// Prints the resource usage of tasks, once or until the user interrupts.
 pub(crate) async fn run(client: &Client, args: StatsArgs) -> Result<(), CliError> {
-    let mut moments = interval(LOOK_EVERY);
+    let mut moments = interval(POLL_INTERVAL);
     moments.set_missed_tick_behavior(MissedTickBehavior::Delay);
     moments.tick().await;
     let mut usages = Usages::default().refresh(client).await?;
-    if let Some(name) = args.names.iter().find(|name| !usages.tasks().any(|(_, task)| fits(task, name))) {
+    if let Some(name) = args.names.iter().find(|name| !usages.tasks().any(|(_, task)| matches_name(task, name))) {
         return Err(CliError::Failed(format!("no such task or service: {name}")));
     }
     let is_screen = !args.no_stream && io::stdout().is_terminal();
@@ -117,15 +117,16 @@ fn warning(node: &NodeUsage) -> String {
 }
 
 /// Returns true if a name refers to a task: the name of its service, its own, or the start of an identifier.
-fn fits(task: &TaskUsage, name: &str) -> bool {
+fn matches_name(task: &TaskUsage, name: &str) -> bool {
     task.service == name
         || task.name == name
         || !name.is_empty() && (task.id.starts_with(name) || task.container_id.starts_with(name))
 }
 
 fn render(usages: &Usages, args: &StatsArgs) -> Result<String, CliError> {
-    let wanted =
-        usages.tasks().filter(|(_, task)| args.names.is_empty() || args.names.iter().any(|name| fits(task, name)));
+    let wanted = usages
+        .tasks()
+        .filter(|(_, task)| args.names.is_empty() || args.names.iter().any(|name| matches_name(task, name)));
     let mut rows: Vec<Row> = wanted.map(|(node, task)| row(usages, node, task, args.no_trunc)).collect();
     rows.sort_by(|a, b| (Natural(&a.name), &a.id).cmp(&(Natural(&b.name), &b.id)));
     LISTING.render(&rows, &args.format)

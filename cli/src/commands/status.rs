@@ -9,14 +9,14 @@ use crate::client::Client;
 use crate::error::CliError;
 use crate::inspect;
 use crate::output::{TABLE, print, short_id};
-use crate::status::{LackingService, Node, Status};
+use crate::status::{Node, Status, UnderReplicatedService};
 use crate::table;
 
 /// Exit status if the cluster is well, but a service is not.
-const SERVICE_LACKS_TASKS: u8 = 3;
+const EXIT_UNDER_REPLICATED: u8 = 3;
 
 /// Time that nodes get to reach the same state, and the interval at which that is checked.
-const SYNC_MAX: Duration = Duration::from_secs(5);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 const SYNC_POLL: Duration = Duration::from_millis(100);
 
 /// Flags of `status`.
@@ -48,12 +48,12 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<(), CliErro
         print(&text)?
     }
     // The problems were printed; the exit status only reports that there are some.
-    match (status.is_well(), &status.services) {
+    match (status.is_healthy(), &status.services) {
         (false, _) => Err(CliError::Failed(String::new())),
         (true, None) if args.services => {
             Err(CliError::Failed("the daemon does not tell about services: upgrade it".to_owned()))
         }
-        (true, Some(lacking)) if args.services && !lacking.is_empty() => Err(CliError::Ended(SERVICE_LACKS_TASKS)),
+        (true, Some(lacking)) if args.services && !lacking.is_empty() => Err(CliError::Exited(EXIT_UNDER_REPLICATED)),
         (true, _) => Ok(()),
     }
 }
@@ -63,7 +63,7 @@ async fn settled_status(client: &Client) -> Result<Value, CliError> {
     let began = Instant::now();
     loop {
         let value: Value = client.get("/shoal/status").await?;
-        if value["Agree"] != false || value["Warnings"] != json!([]) || began.elapsed() >= SYNC_MAX {
+        if value["Agree"] != false || value["Warnings"] != json!([]) || began.elapsed() >= SYNC_TIMEOUT {
             return Ok(value);
         }
         tokio::time::sleep(SYNC_POLL).await;
@@ -114,8 +114,8 @@ fn render(status: &Status) -> String {
     let mut lacking: Vec<_> = status.services.iter().flatten().collect();
     if !lacking.is_empty() {
         sort_by_name(&mut lacking, |service| &service.name);
-        let tasks = |service: &LackingService| format!("{}/{}", service.running, service.desired);
-        let row = |service: &LackingService| [service.name.clone(), tasks(service), service.reason.clone()];
+        let tasks = |service: &UnderReplicatedService| format!("{}/{}", service.running, service.desired);
+        let row = |service: &UnderReplicatedService| [service.name.clone(), tasks(service), service.reason.clone()];
         let rows: Vec<[String; 3]> = lacking.into_iter().map(row).collect();
         text.push_str(&format!("\n{}\n", table::render(["SERVICE", "RUNNING", "REASON"], &rows)));
     }
@@ -147,7 +147,7 @@ mod tests {
     use crate::snapshot;
 
     #[test]
-    fn a_cluster_is_well_only_without_warnings() {
+    fn a_cluster_is_healthy_only_without_warnings() {
         let mut status: Status =
             serde_json::from_value(json!({"Cluster": "c", "Node": "n", "Quorum": true, "Voters": ["n"],
             "Leases": [{"Lease": "catalog", "Holder": "n", "Epoch": 3, "ExpiresInMs": 10},
@@ -157,7 +157,7 @@ mod tests {
             {"ID": "b", "Hostname": "n2", "State": "ready", "Digest": "ab", "Link": null},
             {"ID": "n", "Hostname": "n1", "State": "ready", "Digest": "ab"}], "Agree": true, "Warnings": []}))
             .unwrap();
-        assert!(status.is_well());
+        assert!(status.is_healthy());
         let text = render(&status);
         assert!(
             text.contains("\nn         n1         ready                                    ab        catalog\n"),
@@ -166,13 +166,13 @@ mod tests {
         assert!(text.contains("1 lease has no holder"));
         snapshot::check("output/status.txt", &text);
         status.notes.push("containers reach no other networks".to_owned());
-        assert!(status.is_well() && render(&status).ends_with("\nNote: containers reach no other networks\n"));
+        assert!(status.is_healthy() && render(&status).ends_with("\nNote: containers reach no other networks\n"));
         let lacking =
             json!([{"ID": "s", "Name": "web", "Running": 1, "Desired": 2, "Reason": "web.2: no suitable node"}]);
         status.services = Some(serde_json::from_value(lacking).unwrap());
-        assert!(status.is_well(), "scripts wait for a cluster, not for its services");
+        assert!(status.is_healthy(), "scripts wait for a cluster, not for its services");
         snapshot::check("output/status-services.txt", &render(&status));
         status.warnings.push("node n2 is down".to_owned());
-        assert!(!status.is_well());
+        assert!(!status.is_healthy());
     }
 }

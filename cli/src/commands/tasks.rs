@@ -83,7 +83,7 @@ fn render(
     args: &ListArgs,
     now: i128,
 ) -> Result<String, CliError> {
-    tasks.sort_by(|a, b| place(name(services, &a.service_id), a).cmp(&place(name(services, &b.service_id), b)));
+    tasks.sort_by(|a, b| sort_key(name(services, &a.service_id), a).cmp(&sort_key(name(services, &b.service_id), b)));
     let id_of = |task: &Task| if args.no_trunc { task.id.clone() } else { short_id(&task.id).to_owned() };
     if args.is_quiet() {
         // Docker's client only shortens IDs in the table.
@@ -114,7 +114,7 @@ fn name<'a>(names: &'a BTreeMap<String, String>, id: &'a str) -> &'a str {
 }
 
 /// Returns the place of a task in a list: by service, then by slot or node, and the newest first.
-pub(crate) fn place<'a>(service: &'a str, task: &'a Task) -> impl Ord + use<'a> {
+pub(crate) fn sort_key<'a>(service: &'a str, task: &'a Task) -> impl Ord + use<'a> {
     let node = if task.slot.is_none() { task.node_id.as_str() } else { "" };
     (Natural(service), task.slot, node, Reverse(&task.created_at))
 }

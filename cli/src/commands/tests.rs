@@ -26,14 +26,14 @@ fn only_commands_that_change_nothing_guess_what_was_meant() {
         let (outcome, requests) = daemon.run(&call);
         let changed = requests.iter().find(|request| !is_read(request) && request.contains(MEANT));
         assert_eq!(changed, None, "{call:?} acts on an object that was not named");
-        let said = outcome.err().map(|error| error.to_string()).unwrap_or_default();
-        if !said.contains(MEANT) {
+        let message = outcome.err().map(|error| error.to_string()).unwrap_or_default();
+        if !message.contains(MEANT) {
             continue;
         }
         guesses += 1;
         for other in &others {
             let (outcome, requests) = other.run(&call);
-            assert!(requests.iter().all(|request| is_read(request)), "{call:?} changes something, but says: {said}");
+            assert!(requests.iter().all(|request| is_read(request)), "{call:?} changes something, but says: {message}");
             assert!(outcome.is_ok(), "{call:?}: {outcome:?}");
         }
     }

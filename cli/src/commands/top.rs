@@ -10,7 +10,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::time::now_nanos;
-use crate::top::poll::{self, News};
+use crate::top::poll::{self, Update};
 use crate::top::screen::{Input, Screen, check_terminal, inputs};
 use crate::top::state::{Next, State};
 use shoal_protocol::units::Nanos;
@@ -18,7 +18,7 @@ use shoal_protocol::units::Nanos;
 /// The allowed intervals between two requests.
 const INTERVALS: std::ops::RangeInclusive<Duration> = Duration::from_millis(200)..=Duration::from_secs(3600);
 /// Upper bound on the updates that wait to be drawn. While the queue is full, no further answers are read.
-const NEWS_MAX: usize = 256;
+const QUEUED_UPDATES_MAX: usize = 256;
 /// Time between two redraws if nothing but the time has changed.
 const TICK: Duration = Duration::from_secs(1);
 
@@ -42,21 +42,25 @@ fn read_interval(text: &str) -> Result<Duration, String> {
 pub(crate) async fn run(client: &Client, args: TopArgs) -> Result<(), CliError> {
     check_terminal()?;
     // The first answer is awaited before the screen opens, so that an error is printed like that of any other command.
-    let look = poll::read_cluster(client).await?;
-    let (sender, news) = mpsc::channel(NEWS_MAX);
-    let state = State::new(look, now_nanos());
+    let snapshot = poll::read_cluster(client).await?;
+    let (sender, updates) = mpsc::channel(QUEUED_UPDATES_MAX);
+    let state = State::new(snapshot, now_nanos());
     let (logged, wanted) = tokio::sync::watch::channel(None);
     tokio::select! {
-        result = show(state, news, &logged) => result,
+        result = show(state, updates, &logged) => result,
         () = poll::logs(client, args.interval, wanted, &sender) => Ok(()),
-        () = poll::looks(client, args.interval, &sender) => Ok(()),
+        () = poll::snapshots(client, args.interval, &sender) => Ok(()),
         () = poll::usages(client, args.interval, &sender) => Ok(()),
         () = poll::events(client, &sender) => Ok(()),
     }
 }
 
 /// Draws the state after each change, and tells `logged` whose output it shows.
-async fn show(mut state: State, mut news: Receiver<News>, logged: &Sender<Option<String>>) -> Result<(), CliError> {
+async fn show(
+    mut state: State,
+    mut updates: Receiver<Update>,
+    logged: &Sender<Option<String>>,
+) -> Result<(), CliError> {
     let failed = |error| CliError::Failed(format!("failed to listen for signals: {error}"));
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     let mut hangup = signal(SignalKind::hangup()).map_err(failed)?;
@@ -81,11 +85,11 @@ async fn show(mut state: State, mut news: Receiver<News>, logged: &Sender<Option
                 Some(Input::Lost(error)) => return Err(CliError::Failed(format!("failed to read from the terminal: {error}"))),
                 None => return Err(CliError::Failed("failed to read from the terminal".to_owned())),
             },
-            Some(item) = news.recv() => {
-                apply_news(&mut state, item);
+            Some(item) = updates.recv() => {
+                apply_update(&mut state, item);
                 // Events come in bursts, so all waiting ones are taken before the next redraw.
-                while let Ok(item) = news.try_recv() {
-                    apply_news(&mut state, item);
+                while let Ok(item) = updates.try_recv() {
+                    apply_update(&mut state, item);
                 }
             }
             _ = tick.tick() => state.tick(now_nanos()),
@@ -96,13 +100,13 @@ async fn show(mut state: State, mut news: Receiver<News>, logged: &Sender<Option
     }
 }
 
-fn apply_news(state: &mut State, item: News) {
+fn apply_update(state: &mut State, item: Update) {
     match item {
-        News::Look(look) => state.take_look(*look, now_nanos()),
-        News::Failed(failure) => state.take_failure(&failure, now_nanos()),
-        News::Usages(usages) => state.take_usages(usages, now_nanos()),
-        News::Happened(event) => state.take_event(event, now_nanos()),
-        News::Log(task, text) => state.take_log(&task, &text),
+        Update::Snapshot(snapshot) => state.apply_snapshot(*snapshot, now_nanos()),
+        Update::Failed(failure) => state.apply_failure(&failure, now_nanos()),
+        Update::Usages(usages) => state.apply_usages(usages, now_nanos()),
+        Update::Event(event) => state.apply_event(event, now_nanos()),
+        Update::Log(task, text) => state.apply_log(&task, &text),
     }
 }
 

@@ -58,7 +58,7 @@ impl VolumeCommand {
 
 /// Lists the volumes of all nodes, ordered by host name. With `sizes`, the files are counted. Prints a warning for each
 /// node that does not answer.
-async fn everywhere(client: &Client, sizes: bool) -> Result<Vec<NodeVolumes>, CliError> {
+async fn list_on_all_nodes(client: &Client, sizes: bool) -> Result<Vec<NodeVolumes>, CliError> {
     let mut nodes: Vec<NodeVolumes> = client.get(&format!("/shoal/volumes?size={}", u8::from(sizes))).await?;
     sort_by_name(&mut nodes, |node| &node.hostname);
     for node in nodes.iter().filter(|node| !node.error.is_empty()) {
@@ -69,10 +69,10 @@ async fn everywhere(client: &Client, sizes: bool) -> Result<Vec<NodeVolumes>, Cl
 }
 
 /// Returns the node that has a volume. Without `node`, searches all nodes for it.
-async fn holder(client: &Client, name: &str, node: Option<&str>) -> Result<String, CliError> {
+async fn owning_node(client: &Client, name: &str, node: Option<&str>) -> Result<String, CliError> {
     match node {
         Some(node) => Ok(node.to_owned()),
-        None => Ok(find(&everywhere(client, false).await?, name)?.0.id.clone()),
+        None => Ok(find(&list_on_all_nodes(client, false).await?, name)?.0.id.clone()),
     }
 }
 

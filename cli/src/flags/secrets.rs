@@ -83,13 +83,13 @@ fn number(text: &str) -> Option<u32> {
 
 /// An existing secret or config with the flag that names it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct ResolvedFile {
     id: String,
     flag: FileFlag,
 }
 
 /// Looks up the secrets or configs that flags name. Fails if one does not exist.
-pub(crate) async fn resolve(client: &Client, kind: Kind, flags: &[FileFlag]) -> Result<Vec<Found>, CliError> {
+pub(crate) async fn resolve(client: &Client, kind: Kind, flags: &[FileFlag]) -> Result<Vec<ResolvedFile>, CliError> {
     if flags.is_empty() {
         return Ok(Vec::new());
     }
@@ -105,16 +105,16 @@ pub(crate) async fn resolve(client: &Client, kind: Kind, flags: &[FileFlag]) -> 
     flags.iter().map(|flag| find(kind, flag, &known)).collect()
 }
 
-fn find(kind: Kind, flag: &FileFlag, known: &[File]) -> Result<Found, CliError> {
+fn find(kind: Kind, flag: &FileFlag, known: &[File]) -> Result<ResolvedFile, CliError> {
     let file = known.iter().find(|file| file.spec.name == flag.source);
     let file = file.ok_or_else(|| CliError::Failed(format!("{} not found: {}", kind.name(), flag.source)))?;
-    Ok(Found { id: file.id.clone(), flag: flag.clone() })
+    Ok(ResolvedFile { id: file.id.clone(), flag: flag.clone() })
 }
 
 /// Removes secrets from a container by name, then adds others.
-pub(crate) fn change_secrets(container: &mut ContainerSpec, remove: &[String], add: Vec<Found>) {
+pub(crate) fn change_secrets(container: &mut ContainerSpec, remove: &[String], add: Vec<ResolvedFile>) {
     container.secrets.retain(|secret| !remove.contains(&secret.secret_name));
-    container.secrets.extend(add.into_iter().map(|Found { id, flag }| SecretReference {
+    container.secrets.extend(add.into_iter().map(|ResolvedFile { id, flag }| SecretReference {
         file: Some(flag.target),
         secret_id: id,
         secret_name: flag.source,
@@ -122,9 +122,9 @@ pub(crate) fn change_secrets(container: &mut ContainerSpec, remove: &[String], a
 }
 
 /// Removes configs from a container by name, then adds others.
-pub(crate) fn change_configs(container: &mut ContainerSpec, remove: &[String], add: Vec<Found>) {
+pub(crate) fn change_configs(container: &mut ContainerSpec, remove: &[String], add: Vec<ResolvedFile>) {
     container.configs.retain(|config| !remove.contains(&config.config_name));
-    container.configs.extend(add.into_iter().map(|Found { id, flag }| ConfigReference {
+    container.configs.extend(add.into_iter().map(|ResolvedFile { id, flag }| ConfigReference {
         file: Some(flag.target),
         config_id: id,
         config_name: flag.source,

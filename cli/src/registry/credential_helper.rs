@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Error text of a helper for an unknown registry.
 const NOT_FOUND: &str = "credentials not found";
 
-/// Has a helper `get`, `store` or `erase` a login. Returns what it answers; `None` if it knows no such login.
+/// Runs a helper to `get`, `store` or `erase` a login. Returns its output; `None` if it knows no such login.
 pub(super) async fn call(helper: &str, action: &str, input: &[u8]) -> Result<Option<Vec<u8>>, CliError> {
     let program = format!("docker-credential-{helper}");
     let failed = |error: &dyn std::fmt::Display| CliError::Failed(format!("{program} {action} failed: {error}"));

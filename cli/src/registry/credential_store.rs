@@ -13,13 +13,13 @@ use serde_json::ser::{PrettyFormatter, Serializer};
 use serde_json::{Value, json};
 use shoal_protocol::registry_auth::{RegistryAuth, host_of};
 
-use super::{Files, TOKEN_USER, credential_helper, key_of, path};
+use super::{DockerConfig, TOKEN_USER, credential_helper, key_of, path};
 use crate::error::CliError;
 
 /// Stores a login for the registry that it names. Returns the file that has it unencrypted; `None` if a helper keeps
 /// it.
-pub(crate) async fn keep(auth: &RegistryAuth) -> Result<Option<PathBuf>, CliError> {
-    let files = Files::read()?;
+pub(crate) async fn store(auth: &RegistryAuth) -> Result<Option<PathBuf>, CliError> {
+    let files = DockerConfig::read()?;
     let file = file_path()?;
     let key = key_of(auth.registry());
     let helper = files.helper(key);
@@ -41,8 +41,8 @@ pub(crate) async fn keep(auth: &RegistryAuth) -> Result<Option<PathBuf>, CliErro
 }
 
 /// Removes the logins for a registry, by whatever address they name it. Returns false if there was none.
-pub(crate) async fn forget(registry: &str) -> Result<bool, CliError> {
-    let files = Files::read()?;
+pub(crate) async fn erase(registry: &str) -> Result<bool, CliError> {
+    let files = DockerConfig::read()?;
     let key = key_of(registry);
     let helper = files.helper(key);
     let mut was_known = !helper.is_empty() && credential_helper::call(helper, "erase", key.as_bytes()).await?.is_some();
@@ -77,7 +77,7 @@ fn change(path: &Path, change: impl FnOnce(&mut serde_json::Map<String, Value>))
     let mut file: Value = match fs::read(path) {
         Ok(bytes) => {
             let text = shoal_protocol::text::decode(&bytes).map_err(|error| failed(&error))?;
-            super::without_nulls(super::parse_file(&text).map_err(|error| failed(&super::place(&error)))?)
+            super::without_nulls(super::parse_file(&text).map_err(|error| failed(&super::error_position(&error)))?)
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => json!({}),
         Err(error) => return Err(failed(&error)),
@@ -118,13 +118,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_keeps_what_else_it_has() {
+    fn other_settings_of_the_file_are_preserved() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("new/config.json");
         let auth: RegistryAuth = serde_json::from_value(json!({"username": "u", "password": "p:q"})).unwrap();
         change(&path, |auths| drop(auths.insert("reg:5000".to_owned(), entry(&auth)))).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        let files: Files = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        let files: DockerConfig = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
         let found = files.find("reg:5000").unwrap();
         assert_eq!((&*found.username, &*found.password), ("u", "p:q"));
 

@@ -1,12 +1,12 @@
-//! All fields of a task or an event, by name and text.
+//! The details window of `shoal top`: all fields of a task or an event.
 
 use shoal_protocol::WallTime;
 use shoal_protocol::docker_api::Task;
 
-use super::snapshot::{Happened, Look};
+use super::snapshot::{ClusterEvent, Snapshot};
 use crate::top::rows::clean;
 
-pub(crate) fn of_event(event: &Happened) -> Vec<(String, String)> {
+pub(crate) fn event_fields(event: &ClusterEvent) -> Vec<(String, String)> {
     let mut pairs = vec![
         ("When", WallTime(event.nanos).to_string()),
         ("Type", event.kind.clone()),
@@ -17,10 +17,10 @@ pub(crate) fn of_event(event: &Happened) -> Vec<(String, String)> {
     shown(pairs)
 }
 
-pub(crate) fn of_task(look: &Look, task: &Task) -> Vec<(String, String)> {
+pub(crate) fn task_fields(snapshot: &Snapshot, task: &Task) -> Vec<(String, String)> {
     shown(vec![
         ("Task", task.id.clone()),
-        ("Service", look.service_name(&task.service_id).to_owned()),
+        ("Service", snapshot.service_name(&task.service_id).to_owned()),
         ("Node", task.node_name().to_owned()),
         ("Image", task.spec.container_spec.image.clone()),
         ("State", task.status.state.name().to_owned()),

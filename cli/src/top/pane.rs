@@ -49,7 +49,7 @@ pub(crate) enum Scope {
 
 impl Scope {
     /// Returns true if the task belongs to the service or node.
-    pub(crate) fn holds(&self, task: &Task) -> bool {
+    pub(crate) fn contains(&self, task: &Task) -> bool {
         match self {
             Self::Service(id) => task.service_id == *id,
             Self::Node(id) => task.node_id == *id,

@@ -6,44 +6,44 @@ use tokio::sync::mpsc::Sender;
 use tokio::sync::watch::Receiver;
 use tokio::time::{sleep, timeout};
 
-use super::snapshot::{Happened, Look};
+use super::snapshot::{ClusterEvent, Snapshot};
 use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::lines::Lines;
-use crate::multiplex::Pieces;
+use crate::multiplex::FrameDecoder;
 use crate::time::{SECOND_NANOS, now_nanos};
 use crate::top::traffic::Traffic;
 use crate::usage::Usages;
 
 /// Timeout for one reading of the cluster.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after a slow reading as a multiple of its duration, so that a large cluster is not kept busy by readings.
-const PAUSE_TIMES: u32 = 4;
+const SLOW_POLL_FACTOR: u32 = 4;
 /// Time between two attempts to follow the events.
-const EVENTS_PAUSE: Duration = Duration::from_secs(1);
+const EVENTS_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Age in seconds up to which earlier events are shown.
 const PAST_SECONDS: i128 = 15 * 60;
 /// Number of lines that are read of a task's output.
 const LOG_LINES: usize = 500;
 
 /// An update for the screen.
-pub(crate) enum News {
+pub(crate) enum Update {
     /// A new reading of the cluster.
-    Look(Box<Look>),
+    Snapshot(Box<Snapshot>),
     /// Error of a failed reading.
     Failed(String),
     /// New resource usage of the tasks.
     Usages(Usages),
     /// A new event.
-    Happened(Happened),
+    Event(ClusterEvent),
     /// A task, and the end of its output or why there is none.
     Log(String, String),
 }
 
 /// Reads the state of the cluster once.
-pub(crate) async fn read_cluster(client: &Client) -> Result<Look, CliError> {
-    let look = async {
-        let look = Look {
+pub(crate) async fn read_cluster(client: &Client) -> Result<Snapshot, CliError> {
+    let snapshot = async {
+        let snapshot = Snapshot {
             status: client.get("/shoal/status").await?,
             nodes: client.get("/nodes").await?,
             services: client.get("/services?status=true").await?,
@@ -51,43 +51,43 @@ pub(crate) async fn read_cluster(client: &Client) -> Result<Look, CliError> {
             traffic: Traffic::parse(&client.get_text("/metrics").await?),
             at: now_nanos(),
         };
-        Ok(look.sorted())
+        Ok(snapshot.sorted())
     };
-    let late = || CliError::Failed(format!("the daemon did not answer within {} s", LOOK_TIMEOUT.as_secs()));
-    timeout(LOOK_TIMEOUT, look).await.map_err(|_| late())?
+    let late = || CliError::Failed(format!("the daemon did not answer within {} s", SNAPSHOT_TIMEOUT.as_secs()));
+    timeout(SNAPSHOT_TIMEOUT, snapshot).await.map_err(|_| late())?
 }
 
 /// Reads the state of the cluster every `interval` until the receiver is closed.
-pub(crate) async fn looks(client: &Client, interval: Duration, news: &Sender<News>) {
+pub(crate) async fn snapshots(client: &Client, interval: Duration, updates: &Sender<Update>) {
     let mut pause = interval;
     loop {
         sleep(pause).await;
         let started = Instant::now();
         let item = match read_cluster(client).await {
-            Ok(look) => News::Look(Box::new(look)),
-            Err(error) => News::Failed(error.to_string()),
+            Ok(snapshot) => Update::Snapshot(Box::new(snapshot)),
+            Err(error) => Update::Failed(error.to_string()),
         };
-        pause = interval.max(started.elapsed() * PAUSE_TIMES);
-        if news.send(item).await.is_err() {
+        pause = interval.max(started.elapsed() * SLOW_POLL_FACTOR);
+        if updates.send(item).await.is_err() {
             return;
         }
     }
 }
 
-/// Reads the resource usage of tasks every `interval` until the receiver is closed. Separate from [`looks`], which does
+/// Reads the resource usage of tasks every `interval` until the receiver is closed. Separate from [`snapshots`], which does
 /// not have to wait for other nodes.
-pub(crate) async fn usages(client: &Client, interval: Duration, news: &Sender<News>) {
+pub(crate) async fn usages(client: &Client, interval: Duration, updates: &Sender<Update>) {
     let mut usages = Usages::default();
     loop {
         let started = Instant::now();
-        // An unreachable daemon is reported by `looks`.
+        // An unreachable daemon is reported by `snapshots`.
         if let Ok(next) = usages.refresh(client).await {
             usages = next;
-            if news.send(News::Usages(usages.clone())).await.is_err() {
+            if updates.send(Update::Usages(usages.clone())).await.is_err() {
                 return;
             }
         }
-        sleep(interval.max(started.elapsed() * PAUSE_TIMES)).await;
+        sleep(interval.max(started.elapsed() * SLOW_POLL_FACTOR)).await;
     }
 }
 
@@ -96,13 +96,13 @@ pub(crate) async fn logs(
     client: &Client,
     interval: Duration,
     mut wanted: Receiver<Option<String>>,
-    news: &Sender<News>,
+    updates: &Sender<Update>,
 ) {
     loop {
         let task = wanted.borrow_and_update().clone();
         if let Some(task) = task {
             let text = output(client, &task).await.unwrap_or_else(|error| error.to_string());
-            if news.send(News::Log(task, text)).await.is_err() {
+            if updates.send(Update::Log(task, text)).await.is_err() {
                 return;
             }
         }
@@ -114,7 +114,7 @@ pub(crate) async fn logs(
 
 async fn output(client: &Client, task: &str) -> Result<String, CliError> {
     let mut framed = Vec::new();
-    let mut pieces = Pieces::default();
+    let mut pieces = FrameDecoder::default();
     let mut text = Vec::new();
     client.get_to(&format!("/tasks/{}/logs?stdout=1&stderr=1&tail={LOG_LINES}", escape(task)), &mut framed).await?;
     pieces.feed(&framed);
@@ -125,26 +125,26 @@ async fn output(client: &Client, task: &str) -> Result<String, CliError> {
 }
 
 /// Sends events until the receiver is closed, starting with recent ones.
-pub(crate) async fn events(client: &Client, news: &Sender<News>) {
+pub(crate) async fn events(client: &Client, updates: &Sender<Update>) {
     let mut since = now_nanos() - PAST_SECONDS * SECOND_NANOS;
-    while !news.is_closed() {
+    while !updates.is_closed() {
         // An error needs no report: either the readings fail as well, or the events continue where they ended.
-        let _ = follow(client, &mut since, news).await;
-        sleep(EVENTS_PAUSE).await;
+        let _ = follow(client, &mut since, updates).await;
+        sleep(EVENTS_RETRY_DELAY).await;
     }
 }
 
 /// Sends events from `since` on, and moves `since` behind each of them.
-async fn follow(client: &Client, since: &mut i128, news: &Sender<News>) -> Result<(), CliError> {
+async fn follow(client: &Client, since: &mut i128, updates: &Sender<Update>) -> Result<(), CliError> {
     let path = format!("/events?since={}.{:09}", *since / SECOND_NANOS, *since % SECOND_NANOS);
     let mut lines = Lines::new(client.stream(&path).await?);
     while let Some(line) = lines.next().await? {
-        let Some(event) = Happened::parse(&line) else { continue };
+        let Some(event) = ClusterEvent::parse(&line) else { continue };
         if event.is_overflow() {
             return Ok(());
         }
         *since = (*since).max(i128::from(event.nanos) + 1);
-        if news.send(News::Happened(event)).await.is_err() {
+        if updates.send(Update::Event(event)).await.is_err() {
             return Ok(());
         }
     }

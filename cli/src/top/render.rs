@@ -1,4 +1,4 @@
-//! Draws the state. Pure except for the buffer that it draws into.
+//! Renders the screen of `shoal top`. Pure except for the buffer that it draws into.
 
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -12,7 +12,7 @@ use crate::top::rows::{Cell, Column, Row, Tone, clean, columns, layout};
 use crate::top::state::{Overlay, State};
 
 /// Screen height from which the latest events are shown below the list.
-const TALL: u16 = 24;
+const EVENTS_HEIGHT_MIN: u16 = 24;
 /// Number of these events.
 const EVENTS_SHOWN: u16 = 5;
 
@@ -57,7 +57,7 @@ impl Theme {
 }
 
 /// The areas of the screen.
-struct Places {
+struct Areas {
     head: Rect,
     word: Rect,
     tabs: Rect,
@@ -68,12 +68,13 @@ struct Places {
     foot: Rect,
 }
 
-impl Places {
+impl Areas {
     /// Divides the screen. Areas without room get a height of 0; the list has priority.
     fn divide(area: Rect, state: &State) -> Self {
         let one = |yes: bool| Constraint::Length(u16::from(yes));
-        let has_word = state.silence().is_some() || !state.reading().status.warnings.is_empty();
-        let events = if area.height >= TALL && state.pane() != Pane::Events { EVENTS_SHOWN + 1 } else { 0 };
+        let has_word = state.outage_message().is_some() || !state.snapshot().status.warnings.is_empty();
+        let events =
+            if area.height >= EVENTS_HEIGHT_MIN && state.pane() != Pane::Events { EVENTS_SHOWN + 1 } else { 0 };
         let [head, word, tabs, title, headings, list, events, foot] = Layout::vertical([
             one(area.height >= 5),
             one(area.height >= 4 && has_word),
@@ -91,7 +92,7 @@ impl Places {
 
 /// Returns the number of list rows that fit on the screen.
 pub(crate) fn height_of_list(area: Rect, state: &State) -> usize {
-    usize::from(Places::divide(area, state).list.height)
+    usize::from(Areas::divide(area, state).list.height)
 }
 
 /// Draws the whole screen.
@@ -100,14 +101,14 @@ pub(crate) fn draw(frame: &mut Frame<'_>, state: &State, theme: Theme) {
     if area.is_empty() {
         return;
     }
-    let places = Places::divide(area, state);
-    frame.render_widget(head(state, theme), places.head);
-    frame.render_widget(word(state, theme), places.word);
+    let places = Areas::divide(area, state);
+    frame.render_widget(header(state, theme), places.head);
+    frame.render_widget(problem_line(state, theme), places.word);
     frame.render_widget(tabs(state, theme, places.tabs.width), places.tabs);
     frame.render_widget(Line::styled(format!(" {}", state.title()), theme.accent()), places.title);
     list(frame, state, theme, &places);
     events(frame, state, theme, places.events);
-    frame.render_widget(foot(state, theme), places.foot);
+    frame.render_widget(footer(state, theme), places.foot);
     match state.overlay() {
         None => {}
         Some(Overlay::Help) => {
@@ -125,24 +126,24 @@ pub(crate) fn draw(frame: &mut Frame<'_>, state: &State, theme: Theme) {
     }
 }
 
-fn head(state: &State, theme: Theme) -> Line<'static> {
-    let look = state.reading();
-    let status = &look.status;
+fn header(state: &State, theme: Theme) -> Line<'static> {
+    let snapshot = state.snapshot();
+    let status = &snapshot.status;
     let ready = status.nodes.iter().filter(|node| node.state == "ready").count();
-    let (running, wanted) = look
+    let (running, wanted) = snapshot
         .services
         .iter()
         .map(Service::counts)
         .fold((0, 0), |(running, wanted), counts| (running + counts.0, wanted + counts.1));
     let good = |yes: bool| if yes { Tone::Well } else { Tone::Bad };
     let yes = |yes: bool| if yes { "yes" } else { "no" };
-    let mut spans = vec![Span::styled(format!(" shoal {}", clean(look.hostname(&status.node))), theme.accent())];
+    let mut spans = vec![Span::styled(format!(" shoal {}", clean(snapshot.hostname(&status.node))), theme.accent())];
     for (name, value, tone) in [
         ("nodes", format!("{ready}/{}", status.nodes.len()), good(ready == status.nodes.len())),
         ("tasks", format!("{running}/{wanted}"), if running >= wanted { Tone::Well } else { Tone::Busy }),
         ("quorum", yes(status.quorum).to_owned(), good(status.quorum)),
         ("in sync", yes(status.agree).to_owned(), if status.agree { Tone::Well } else { Tone::Busy }),
-        ("services", look.services.len().to_string(), Tone::Plain),
+        ("services", snapshot.services.len().to_string(), Tone::Plain),
     ] {
         spans.push(Span::raw(format!("  {name} ")));
         spans.push(Span::styled(value, theme.style(tone)));
@@ -151,9 +152,9 @@ fn head(state: &State, theme: Theme) -> Line<'static> {
 }
 
 /// Returns the line with the most important problem; empty if there is none.
-fn word(state: &State, theme: Theme) -> Line<'static> {
-    let warnings = &state.reading().status.warnings;
-    let text = match (state.silence(), warnings.as_slice()) {
+fn problem_line(state: &State, theme: Theme) -> Line<'static> {
+    let warnings = &state.snapshot().status.warnings;
+    let text = match (state.outage_message(), warnings.as_slice()) {
         (Some(silence), _) => silence,
         (None, []) => return Line::default(),
         (None, [only]) => only.clone(),
@@ -176,7 +177,7 @@ fn tabs(state: &State, theme: Theme, width: u16) -> Line<'static> {
     if whole.width() <= usize::from(width) { whole } else { names(false) }
 }
 
-fn list(frame: &mut Frame<'_>, state: &State, theme: Theme, places: &Places) {
+fn list(frame: &mut Frame<'_>, state: &State, theme: Theme, places: &Areas) {
     let shown = state.layout(usize::from(places.list.width.saturating_sub(2)));
     let columns = columns(state.pane());
     let headings = shown.iter().map(|(index, width)| {
@@ -242,7 +243,7 @@ fn events(frame: &mut Frame<'_>, state: &State, theme: Theme, area: Rect) {
     }
 }
 
-fn foot(state: &State, theme: Theme) -> Line<'static> {
+fn footer(state: &State, theme: Theme) -> Line<'static> {
     if let Some(filter) = state.typed() {
         return Line::from_iter([
             Span::styled(format!(" /{}", clean(filter)), theme.accent()),

@@ -11,7 +11,7 @@ use shoal_protocol::spec::Availability;
 use shoal_protocol::units::{bytes_size, cpus, human_size};
 use shoal_protocol::value::UpdateState;
 
-use super::snapshot::{Happened, Look};
+use super::snapshot::{ClusterEvent, Snapshot};
 use crate::commands::tasks::{image_name, slot_name};
 use crate::flags::ports;
 use crate::output::{capital, short_id};
@@ -149,13 +149,13 @@ const EVENTS: [Column; 5] = [
 /// The data from which rows are built.
 pub(crate) struct Source<'a> {
     /// The latest reading of the cluster.
-    pub(crate) look: &'a Look,
+    pub(crate) snapshot: &'a Snapshot,
     /// Traffic of each published port.
     pub(crate) rates: &'a BTreeMap<Port, Rate>,
     /// Resource usage of the tasks.
     pub(crate) usages: &'a Usages,
     /// Events, the newest first.
-    pub(crate) events: &'a VecDeque<Happened>,
+    pub(crate) events: &'a VecDeque<ClusterEvent>,
     /// The service or node whose tasks are shown; `None` shows all tasks.
     pub(crate) scope: Option<&'a Scope>,
     /// True to include past tasks.
@@ -179,32 +179,32 @@ impl Source<'_> {
 
     fn nodes(&self) -> Vec<Row> {
         let mut running: BTreeMap<&str, usize> = BTreeMap::new();
-        for task in self.look.tasks.iter().filter(|task| task.status.state == TaskState::Running) {
+        for task in self.snapshot.tasks.iter().filter(|task| task.status.state == TaskState::Running) {
             *running.entry(&task.node_id).or_default() += 1;
         }
         let tasks = |node: &Node| running.get(node.id.as_str()).copied().unwrap_or(0);
-        self.look.nodes.iter().map(|node| self.node(node, tasks(node))).collect()
+        self.snapshot.nodes.iter().map(|node| self.node(node, tasks(node))).collect()
     }
 
     fn node(&self, node: &Node, running: usize) -> Row {
-        let seen = self.look.status.nodes.iter().find(|seen| seen.id == node.id);
+        let seen = self.snapshot.status.nodes.iter().find(|seen| seen.id == node.id);
         let state = seen.map_or_else(|| word(&node.status.state), |seen| seen.state.clone());
         let manager = node.manager_status.as_ref().map_or_else(String::new, |manager| {
             if manager.leader { "Leader".to_owned() } else { capital(&word(&manager.reachability)) }
         });
         let availability = node.spec.availability;
         let availability_tone = if availability == Availability::Active { Tone::Plain } else { Tone::Busy };
-        let own = if node.id == self.look.status.node { " *" } else { "" };
+        let own = if node.id == self.snapshot.status.node { " *" } else { "" };
         let resources = &node.description.resources;
         row(
             &node.id,
             [
-                plain(format!("{}{own}", self.look.hostname(&node.id))),
+                plain(format!("{}{own}", self.snapshot.hostname(&node.id))),
                 toned(capital(&state), node_tone(&state)),
                 toned(capital(&word(&availability)), availability_tone),
                 plain(manager),
                 plain(running),
-                plain(self.look.status.held_by(&node.id)),
+                plain(self.snapshot.status.held_by(&node.id)),
                 plain(cpus(resources.nano_cpus)),
                 plain(bytes_size(resources.memory_bytes)),
                 quiet(&node.description.engine.engine_version),
@@ -215,7 +215,11 @@ impl Source<'_> {
 
     fn services(&self) -> Vec<Row> {
         let used = self.usages.of_services();
-        self.look.services.iter().map(|service| self.service(service, used.get(&*service.spec.name).copied())).collect()
+        self.snapshot
+            .services
+            .iter()
+            .map(|service| self.service(service, used.get(&*service.spec.name).copied()))
+            .collect()
     }
 
     fn service(&self, service: &Service, used: Option<(Option<f64>, u64)>) -> Row {
@@ -245,14 +249,14 @@ impl Source<'_> {
 
     fn tasks(&self) -> Vec<Row> {
         let names: BTreeMap<&str, &str> =
-            self.look.services.iter().map(|service| (service.id.as_str(), service.spec.name.as_str())).collect();
+            self.snapshot.services.iter().map(|service| (service.id.as_str(), service.spec.name.as_str())).collect();
         let memory: BTreeMap<&str, u64> =
             self.usages.tasks().filter_map(|(_, task)| Some((task.id.as_str(), task.memory_bytes?))).collect();
         let shown = self
-            .look
+            .snapshot
             .tasks
             .iter()
-            .filter(|task| (self.ended || !has_ended(task)) && self.scope.is_none_or(|scope| scope.holds(task)));
+            .filter(|task| (self.ended || !has_ended(task)) && self.scope.is_none_or(|scope| scope.contains(task)));
         shown
             .map(|task| {
                 let service = names.get(task.service_id.as_str()).copied().unwrap_or(&task.service_id);
@@ -286,17 +290,17 @@ impl Source<'_> {
         let lease = |lease: &crate::status::Lease| {
             let holder = match lease.holder.as_str() {
                 "" => toned("no holder", Tone::Bad),
-                holder => plain(self.look.hostname(holder)),
+                holder => plain(self.snapshot.hostname(holder)),
             };
             let due = if lease.expires_in_ms > 0 { format!("{} ms", lease.expires_in_ms) } else { String::new() };
             row(&lease.lease, [plain(&lease.lease), holder, plain(lease.epoch), quiet(due)])
         };
         // The catalog lease is listed by its former name as well.
-        self.look.status.leases.iter().filter(|lease| lease.lease != "registry").map(lease).collect()
+        self.snapshot.status.leases.iter().filter(|lease| lease.lease != "registry").map(lease).collect()
     }
 
     fn ports(&self) -> Vec<Row> {
-        let mut all: Vec<_> = self.look.traffic.0.iter().collect();
+        let mut all: Vec<_> = self.snapshot.traffic.0.iter().collect();
         all.sort_by_key(|((number, protocol), _)| (number.parse::<u32>().unwrap_or(u32::MAX), protocol.clone()));
         let rows = all.into_iter().map(|(port, counters)| {
             let rate = self.rates.get(port);
@@ -306,7 +310,7 @@ impl Source<'_> {
                 &format!("{}/{}", port.0, port.1),
                 [
                     plain(format!("{}/{}", port.0, port.1)),
-                    plain(publisher(self.look, port).map_or("", |service| service.spec.name.as_str())),
+                    plain(publisher(self.snapshot, port).map_or("", |service| service.spec.name.as_str())),
                     plain(counters.open),
                     plain(rate.map_or_else(String::new, |rate| format!("{:.1}", rate.accepted))),
                     plain(bytes(rate.map(|rate| rate.received))),
@@ -320,7 +324,7 @@ impl Source<'_> {
         rows.collect()
     }
 
-    fn event(&self, event: &Happened) -> Row {
+    fn event(&self, event: &ClusterEvent) -> Row {
         let ago = time::human_duration(self.now.saturating_sub(i128::from(event.nanos))).to_lowercase() + " ago";
         row(
             &event.number.to_string(),
@@ -330,7 +334,7 @@ impl Source<'_> {
 }
 
 /// Returns the service that publishes a port, in either publish mode.
-pub(crate) fn publisher<'a>(look: &'a Look, (number, protocol): &Port) -> Option<&'a Service> {
+pub(crate) fn publisher<'a>(snapshot: &'a Snapshot, (number, protocol): &Port) -> Option<&'a Service> {
     let fits = |service: &&Service| {
         service
             .endpoint
@@ -338,7 +342,7 @@ pub(crate) fn publisher<'a>(look: &'a Look, (number, protocol): &Port) -> Option
             .iter()
             .any(|port| port.published_port.to_string() == *number && port.protocol.name() == protocol)
     };
-    look.services.iter().find(fits)
+    snapshot.services.iter().find(fits)
 }
 
 /// Returns true for a past task: it has ended, and its desired state is an end state.

@@ -13,7 +13,7 @@ use crate::top::keyboard::Key;
 use crate::top::state::State;
 
 /// Upper bound on the keys that wait to be processed. While the queue is full, no input is read.
-const WAITING_MAX: usize = 64;
+const QUEUED_KEYS_MAX: usize = 64;
 
 /// A terminal in full-screen mode. Dropping this value restores the terminal, and so does a panic.
 pub(crate) struct Screen {
@@ -63,7 +63,7 @@ impl Screen {
     pub(crate) fn show(&mut self, state: &mut State) -> Result<(), CliError> {
         self.terminal.autoresize().map_err(failed)?;
         let size = self.terminal.size().map_err(failed)?;
-        state.fit(height_of_list(ratatui::layout::Rect::from((ratatui::layout::Position::ORIGIN, size)), state));
+        state.set_height(height_of_list(ratatui::layout::Rect::from((ratatui::layout::Position::ORIGIN, size)), state));
         self.terminal.draw(|frame| draw(frame, state, self.theme)).map(drop).map_err(failed)
     }
 }
@@ -80,7 +80,7 @@ fn failed(error: io::Error) -> CliError {
 
 /// Reads the input in a thread that lives as long as the process, because nothing can wake it while no key is pressed.
 pub(crate) fn inputs() -> mpsc::Receiver<Input> {
-    let (sender, receiver) = mpsc::channel(WAITING_MAX);
+    let (sender, receiver) = mpsc::channel(QUEUED_KEYS_MAX);
     thread::spawn(move || {
         loop {
             let (input, is_last) = match event::read() {

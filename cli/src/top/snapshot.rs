@@ -1,4 +1,4 @@
-//! Readings of the cluster, and events between them.
+//! Snapshots of the cluster for `shoal top`, and the events between them.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,13 @@ use shoal_protocol::docker_api::{Node, Service, Task};
 use shoal_protocol::natural::sort_by_name;
 use shoal_protocol::spec::LABEL_STACK;
 
-use crate::commands::tasks::place;
+use crate::commands::tasks::sort_key;
 use crate::status::Status;
 use crate::top::traffic::Traffic;
 
 /// The state of the cluster at one point in time.
 #[derive(Debug, Default)]
-pub(crate) struct Look {
+pub(crate) struct Snapshot {
     /// Time of the reading in nanoseconds since 1970.
     pub(crate) at: i128,
     /// Problems, leases and voters.
@@ -28,7 +28,7 @@ pub(crate) struct Look {
     pub(crate) traffic: Traffic,
 }
 
-impl Look {
+impl Snapshot {
     /// Sorts the daemon's answers for the screen.
     pub(crate) fn sorted(mut self) -> Self {
         sort_by_name(&mut self.nodes, |node| &node.description.hostname);
@@ -37,7 +37,7 @@ impl Look {
         let names: BTreeMap<&str, &str> =
             self.services.iter().map(|service| (service.id.as_str(), service.spec.name.as_str())).collect();
         let name = |task: &Task| names.get(task.service_id.as_str()).copied().unwrap_or_default();
-        self.tasks.sort_by(|a, b| place(name(a), a).cmp(&place(name(b), b)));
+        self.tasks.sort_by(|a, b| sort_key(name(a), a).cmp(&sort_key(name(b), b)));
         self
     }
 
@@ -55,7 +55,7 @@ impl Look {
 
 /// An event of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Happened {
+pub(crate) struct ClusterEvent {
     /// Number that tells equal events apart.
     pub(crate) number: u64,
     /// Time of the event in nanoseconds since 1970.
@@ -70,7 +70,7 @@ pub(crate) struct Happened {
     pub(crate) attributes: BTreeMap<String, String>,
 }
 
-impl Happened {
+impl ClusterEvent {
     /// Parses a line of the daemon's answer; `None` if it is not an event.
     pub(crate) fn parse(line: &[u8]) -> Option<Self> {
         let event: Value = serde_json::from_slice(line).ok()?;
@@ -113,14 +113,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_are_read_and_said_in_few_words() {
+    fn events_are_parsed_and_summarised() {
         let line = br#"{"Type":"node","Action":"update","Actor":{"ID":"abc","Attributes":{"name":"n1","state.new":"down","state.old":"ready","x.new":"1"}},"scope":"swarm","timeNano":7}"#;
-        let event = Happened::parse(line).unwrap();
+        let event = ClusterEvent::parse(line).unwrap();
         assert_eq!((event.nanos, event.name(), event.change().as_str()), (7, "n1", "state ready → down, x 1"));
         assert!(!event.is_overflow());
-        assert_eq!(Happened::parse(b"{}"), None);
-        assert_eq!(Happened::parse(b"nonsense"), None);
-        let last = Happened::parse(br#"{"Type":"daemon","Action":"overflow","timeNano":0}"#).unwrap();
+        assert_eq!(ClusterEvent::parse(b"{}"), None);
+        assert_eq!(ClusterEvent::parse(b"nonsense"), None);
+        let last = ClusterEvent::parse(br#"{"Type":"daemon","Action":"overflow","timeNano":0}"#).unwrap();
         assert!(last.is_overflow());
     }
 }

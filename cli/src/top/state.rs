@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::snapshot::{Happened, Look};
+use super::snapshot::{ClusterEvent, Snapshot};
 use crate::time;
 use crate::top::details;
 use crate::top::keyboard::Key;
@@ -40,7 +40,7 @@ pub(crate) enum Overlay {
 
 /// The position of the user in a pane.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Place {
+struct Cursor {
     /// Identifier of the selected row, and the index at which it was last seen.
     id: String,
     index: usize,
@@ -53,18 +53,18 @@ struct Place {
 #[derive(Debug)]
 pub(crate) struct State {
     pane: Pane,
-    places: [Place; 6],
+    places: [Cursor; 6],
     typing: bool,
     scope: Option<Scope>,
     /// The pane from which the user opened the tasks.
     back: Option<Pane>,
     ended: bool,
     overlay: Option<Overlay>,
-    look: Look,
+    snapshot: Snapshot,
     rates: BTreeMap<Port, Rate>,
     usages: Usages,
     /// Events, the newest first.
-    events: VecDeque<Happened>,
+    events: VecDeque<ClusterEvent>,
     /// Number of events received so far.
     heard: u64,
     /// Time of the last answer and the latest error, while the daemon does not answer.
@@ -79,7 +79,7 @@ pub(crate) struct State {
 
 impl State {
     /// Creates the state with the first reading. Starts with the list of services.
-    pub(crate) fn new(look: Look, now: i128) -> Self {
+    pub(crate) fn new(snapshot: Snapshot, now: i128) -> Self {
         let mut state = Self {
             pane: Pane::Services,
             places: Default::default(),
@@ -88,7 +88,7 @@ impl State {
             back: None,
             ended: false,
             overlay: None,
-            look,
+            snapshot,
             rates: BTreeMap::new(),
             usages: Usages::default(),
             events: VecDeque::new(),
@@ -104,28 +104,28 @@ impl State {
     }
 
     /// Applies a new reading. The selected row stays selected as long as it exists.
-    pub(crate) fn take_look(&mut self, look: Look, now: i128) {
-        self.rates = look.traffic.rates(&self.look.traffic, look.at - self.look.at);
-        self.look = look;
+    pub(crate) fn apply_snapshot(&mut self, snapshot: Snapshot, now: i128) {
+        self.rates = snapshot.traffic.rates(&self.snapshot.traffic, snapshot.at - self.snapshot.at);
+        self.snapshot = snapshot;
         self.silent = None;
         self.tick(now);
     }
 
     /// Applies new resource usage.
-    pub(crate) fn take_usages(&mut self, usages: Usages, now: i128) {
+    pub(crate) fn apply_usages(&mut self, usages: Usages, now: i128) {
         self.usages = usages;
         self.tick(now);
     }
 
     /// Records that the daemon did not answer.
-    pub(crate) fn take_failure(&mut self, failure: &str, now: i128) {
-        let since = self.silent.as_ref().map_or(self.look.at, |(since, _)| *since);
+    pub(crate) fn apply_failure(&mut self, failure: &str, now: i128) {
+        let since = self.silent.as_ref().map_or(self.snapshot.at, |(since, _)| *since);
         self.silent = Some((since, clean(failure.lines().next().unwrap_or_default())));
         self.tick(now);
     }
 
     /// Adds an event.
-    pub(crate) fn take_event(&mut self, mut event: Happened, now: i128) {
+    pub(crate) fn apply_event(&mut self, mut event: ClusterEvent, now: i128) {
         self.heard += 1;
         event.number = self.heard;
         // Events arrive in order, except for those from different sources.
@@ -142,9 +142,9 @@ impl State {
     }
 
     /// Sets the number of rows that fit on the screen.
-    pub(crate) fn fit(&mut self, height: usize) {
+    pub(crate) fn set_height(&mut self, height: usize) {
         self.height = height.max(1);
-        self.settle();
+        self.scroll_to_selection();
     }
 
     /// Processes a key.
@@ -169,10 +169,12 @@ impl State {
                 Key::Char('o') => self.open_log(),
                 Key::Char('a') => self.ended = !self.ended,
                 Key::Char(digit @ '1'..='6') => {
-                    self.go(Pane::ALL[(digit as usize - '1' as usize) % Pane::ALL.len()], None);
+                    self.switch_pane(Pane::ALL[(digit as usize - '1' as usize) % Pane::ALL.len()], None);
                 }
-                Key::Tab | Key::Right | Key::Char('l') => self.go(self.pane.step(1), None),
-                Key::BackTab | Key::Left | Key::Char('h') => self.go(self.pane.step(Pane::ALL.len() - 1), None),
+                Key::Tab | Key::Right | Key::Char('l') => self.switch_pane(self.pane.step(1), None),
+                Key::BackTab | Key::Left | Key::Char('h') => {
+                    self.switch_pane(self.pane.step(Pane::ALL.len() - 1), None)
+                }
                 Key::Enter => self.enter(),
                 Key::Escape | Key::Backspace => self.leave(),
                 _ => self.step(key),
@@ -199,7 +201,7 @@ impl State {
     /// Moves the selection within the list.
     fn step(&mut self, key: Key) {
         let last = self.rows.len().saturating_sub(1);
-        let now = self.place().index;
+        let now = self.cursor().index;
         let then = match key {
             Key::Up | Key::Char('k') => now.saturating_sub(1),
             Key::Down | Key::Char('j') => now + 1,
@@ -209,36 +211,36 @@ impl State {
             Key::End | Key::Char('G') => last,
             _ => return,
         };
-        self.choose(then.min(last));
+        self.select(then.min(last));
     }
 
-    fn choose(&mut self, index: usize) {
+    fn select(&mut self, index: usize) {
         let id = self.rows.get(index).map_or_else(String::new, |row| row.id.clone());
         let place = &mut self.places[self.pane.index()];
         (place.id, place.index) = (id, index);
     }
 
-    fn go(&mut self, pane: Pane, scope: Option<Scope>) {
+    fn switch_pane(&mut self, pane: Pane, scope: Option<Scope>) {
         self.back = scope.as_ref().map(|_| self.pane);
         if pane == Pane::Tasks && scope != self.scope {
-            self.places[pane.index()] = Place::default();
+            self.places[pane.index()] = Cursor::default();
         }
         self.scope = scope;
         self.pane = pane;
     }
 
     fn enter(&mut self) {
-        let Some(id) = self.chosen().map(|row| row.id.clone()) else { return };
+        let Some(id) = self.selected().map(|row| row.id.clone()) else { return };
         let to = match self.pane {
             Pane::Nodes => Some(Scope::Node(id)),
             Pane::Services => Some(Scope::Service(id)),
             Pane::Leases => {
-                let lease = self.look.status.leases.iter().find(|lease| lease.lease == id);
+                let lease = self.snapshot.status.leases.iter().find(|lease| lease.lease == id);
                 lease.filter(|lease| !lease.holder.is_empty()).map(|lease| Scope::Node(lease.holder.clone()))
             }
             Pane::Ports => {
                 let port = id.split_once('/').map(|(number, protocol)| (number.to_owned(), protocol.to_owned()));
-                let service = port.and_then(|port| publisher(&self.look, &port));
+                let service = port.and_then(|port| publisher(&self.snapshot, &port));
                 service.map(|service| Scope::Service(service.id.clone()))
             }
             Pane::Tasks | Pane::Events => {
@@ -247,7 +249,7 @@ impl State {
             }
         };
         if let Some(scope) = to {
-            self.go(Pane::Tasks, Some(scope));
+            self.switch_pane(Pane::Tasks, Some(scope));
         }
     }
 
@@ -257,19 +259,24 @@ impl State {
         if !filter.is_empty() {
             filter.clear();
         } else if let Some(pane) = self.back {
-            self.go(pane, None);
+            self.switch_pane(pane, None);
         }
     }
 
     fn details(&self, id: &str) -> Option<Vec<(String, String)>> {
         match self.pane {
-            Pane::Events => self.events.iter().find(|event| event.number.to_string() == id).map(details::of_event),
-            _ => self.look.tasks.iter().find(|task| task.id == id).map(|task| details::of_task(&self.look, task)),
+            Pane::Events => self.events.iter().find(|event| event.number.to_string() == id).map(details::event_fields),
+            _ => self
+                .snapshot
+                .tasks
+                .iter()
+                .find(|task| task.id == id)
+                .map(|task| details::task_fields(&self.snapshot, task)),
         }
     }
 
     fn open_log(&mut self) {
-        let Some(row) = self.chosen().filter(|_| self.pane == Pane::Tasks) else { return };
+        let Some(row) = self.selected().filter(|_| self.pane == Pane::Tasks) else { return };
         self.overlay = Some(Overlay::Log(Log::new(&row.id, &row.cells[0].text)));
     }
 
@@ -282,7 +289,7 @@ impl State {
     }
 
     /// Applies a reading of a task's output, if its log is still shown.
-    pub(crate) fn take_log(&mut self, task: &str, text: &str) {
+    pub(crate) fn apply_log(&mut self, task: &str, text: &str) {
         if let Some(Overlay::Log(log)) = &mut self.overlay
             && log.task == task
         {
@@ -293,7 +300,7 @@ impl State {
     /// Builds the rows again and finds the selected one among them.
     fn refresh(&mut self) {
         let source = Source {
-            look: &self.look,
+            snapshot: &self.snapshot,
             rates: &self.rates,
             usages: &self.usages,
             events: &self.events,
@@ -303,22 +310,22 @@ impl State {
         };
         let mut rows = source.rows(self.pane);
         self.all = rows.len();
-        let filter = self.place().filter.to_lowercase();
+        let filter = self.cursor().filter.to_lowercase();
         if !filter.is_empty() {
             rows.retain(|row| row.cells.iter().any(|cell| cell.text.to_lowercase().contains(&filter)));
         }
         self.rows = rows;
-        let place = self.place();
+        let place = self.cursor();
         // A user who has selected the newest event keeps following the newest one.
         let is_newest = self.pane == Pane::Events && place.index == 0;
         let found = self.rows.iter().position(|row| row.id == place.id).filter(|_| !is_newest);
         // If the selected row is gone, the one that follows it is selected.
-        self.choose(found.unwrap_or(place.index).min(self.rows.len().saturating_sub(1)));
-        self.settle();
+        self.select(found.unwrap_or(place.index).min(self.rows.len().saturating_sub(1)));
+        self.scroll_to_selection();
     }
 
     /// Scrolls so that the selected row is visible and the screen is full.
-    fn settle(&mut self) {
+    fn scroll_to_selection(&mut self) {
         let height = self.height;
         let count = self.rows.len();
         let place = &mut self.places[self.pane.index()];
@@ -326,7 +333,7 @@ impl State {
         place.offset = place.offset.clamp(lowest, place.index.max(lowest)).min(count.saturating_sub(height));
     }
 
-    fn place(&self) -> &Place {
+    fn cursor(&self) -> &Cursor {
         &self.places[self.pane.index()]
     }
 
@@ -341,27 +348,27 @@ impl State {
 
     /// Returns the rows that fit on the screen, and the index of the selected one among them.
     pub(crate) fn visible(&self) -> (&[Row], usize) {
-        let place = self.place();
+        let place = self.cursor();
         let end = (place.offset + self.height).min(self.rows.len());
         (&self.rows[place.offset.min(end)..end], place.index.saturating_sub(place.offset))
     }
 
     /// Returns the selected row.
-    pub(crate) fn chosen(&self) -> Option<&Row> {
-        self.rows.get(self.place().index)
+    pub(crate) fn selected(&self) -> Option<&Row> {
+        self.rows.get(self.cursor().index)
     }
 
     /// Returns the title of the list.
     pub(crate) fn title(&self) -> String {
         let of = match (self.pane, &self.scope) {
-            (Pane::Tasks, Some(Scope::Service(id))) => format!("Tasks of service {}", self.look.service_name(id)),
-            (Pane::Tasks, Some(Scope::Node(id))) => format!("Tasks on node {}", self.look.hostname(id)),
+            (Pane::Tasks, Some(Scope::Service(id))) => format!("Tasks of service {}", self.snapshot.service_name(id)),
+            (Pane::Tasks, Some(Scope::Node(id))) => format!("Tasks on node {}", self.snapshot.hostname(id)),
             (Pane::Ports, _) => {
-                format!("Published ports on node {}", self.look.hostname(&self.look.status.node))
+                format!("Published ports on node {}", self.snapshot.hostname(&self.snapshot.status.node))
             }
             (pane, _) => pane.name().to_owned(),
         };
-        let filter = &self.place().filter;
+        let filter = &self.cursor().filter;
         let count = match filter.is_empty() {
             true => self.all.to_string(),
             false => format!("{} of {} match '{filter}'", self.rows.len(), self.all),
@@ -372,7 +379,7 @@ impl State {
 
     /// Returns the filter while it is being typed.
     pub(crate) fn typed(&self) -> Option<&str> {
-        self.typing.then_some(&self.place().filter)
+        self.typing.then_some(&self.cursor().filter)
     }
 
     /// Returns the window on top of the list.
@@ -381,22 +388,22 @@ impl State {
     }
 
     /// Returns the latest reading.
-    pub(crate) fn reading(&self) -> &Look {
-        &self.look
+    pub(crate) fn snapshot(&self) -> &Snapshot {
+        &self.snapshot
     }
 
     /// Returns the latest events, the newest first, as rows of the events pane.
     pub(crate) fn latest_events(&self, most: usize) -> Vec<Row> {
         let events = self.events.iter().take(most).cloned().collect();
-        let look = &self.look;
+        let snapshot = &self.snapshot;
         let rates = &self.rates;
         let usages = &self.usages;
-        let source = Source { look, rates, usages, events: &events, scope: None, ended: false, now: self.now };
+        let source = Source { snapshot, rates, usages, events: &events, scope: None, ended: false, now: self.now };
         source.rows(Pane::Events)
     }
 
     /// Returns a message with the duration and error while the daemon does not answer.
-    pub(crate) fn silence(&self) -> Option<String> {
+    pub(crate) fn outage_message(&self) -> Option<String> {
         let (since, failure) = self.silent.as_ref()?;
         let long = time::human_duration(self.now.saturating_sub(*since)).to_lowercase();
         Some(format!("No answer for {long}, trying again: {failure}"))

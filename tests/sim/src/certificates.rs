@@ -26,7 +26,7 @@ pub(super) const FIRST_ROOT: &str = "1";
 
 /// What a machine proves its membership with, and what it knows to judge others.
 #[derive(Debug)]
-pub(super) struct Papers {
+pub(super) struct Credentials {
     /// The root that signed the certificate, as [`root_name`] returns it.
     root: String,
     expires: WallTime,
@@ -35,7 +35,7 @@ pub(super) struct Papers {
     trust: Trust,
 }
 
-impl Papers {
+impl Credentials {
     /// Returns those of a node that joins at `now`.
     pub(super) fn first(now: WallTime) -> Self {
         let expires = after(now, CERTIFICATE_DEFAULT);
@@ -111,7 +111,7 @@ impl Sim {
         let signs = roles.wanted() == self.hosts[index].granted.role && cluster.is_some_and(|it| self.opens(index, it));
         let is_outdated = roles.is_outdated();
         let managers: BTreeSet<NodeId> = control.nodes().managers().collect();
-        let renewal = &mut self.hosts[index].papers.renewal;
+        let renewal = &mut self.hosts[index].credentials.renewal;
         renewal.observe(is_outdated, lifetime, now);
         renewal.poll(&managers, signs, now)
     }
@@ -121,11 +121,11 @@ impl Sim {
         let id = self.hosts[index].id;
         let now = self.hosts[index].clock(self.now());
         let Some((granted, root, expires)) = self.issued(index, source, now.wall) else {
-            return self.hosts[index].papers.renewal.failed(now.time);
+            return self.hosts[index].credentials.renewal.failed(now.time);
         };
         let host = &mut self.hosts[index];
-        (host.granted, host.papers.root, host.papers.expires) = (granted, root, expires);
-        host.papers.renewal.renewed(expires, now);
+        (host.granted, host.credentials.root, host.credentials.expires) = (granted, root, expires);
+        host.credentials.renewal.renewed(expires, now);
         if granted.role == Role::Manager {
             host.keys.insert(granted.key_generation);
         }
@@ -160,9 +160,9 @@ impl Sim {
         let granted = RoleGrant { role: spec.role, index: record.index, key_generation: cluster.key_generation };
         let clock = self.hosts[by].clock(self.now()).wall;
         let expires = after(clock, cluster.settings.certificate());
-        let wanted = control.store().cluster().map_or(host.papers.root.as_str(), |cluster| &cluster.root_pem);
+        let wanted = control.store().cluster().map_or(host.credentials.root.as_str(), |cluster| &cluster.root_pem);
         let is_wanted = control.roles().wanted() == granted.role && cluster.root_pem == wanted;
-        let is_useful = is_useful(expires, host.papers.expires, now);
+        let is_useful = is_useful(expires, host.credentials.expires, now);
         (may && self.opens(by, cluster) && is_wanted && is_useful).then(|| (granted, cluster.root_pem.clone(), expires))
     }
 
@@ -176,32 +176,32 @@ impl Sim {
     /// generation.
     pub(super) fn shown(&self, to: usize, by: usize) -> RoleGrant {
         let granted = self.hosts[by].granted;
-        let signer = self.hosts[to].papers.signer(&self.hosts[by].papers.root);
+        let signer = self.hosts[to].credentials.signer(&self.hosts[by].credentials.root);
         if signer == Signer::Unknown { RoleGrant { key_generation: 0, ..granted } } else { granted }
     }
 
     /// Returns whether two nodes admit each other. Otherwise they try again in a second.
     pub(super) fn admit_each_other(&mut self, a: usize, b: usize) -> bool {
         let admits = |by: usize, other: usize| {
-            let papers = &self.hosts[by].papers;
+            let credentials = &self.hosts[by].credentials;
             let peer = &self.hosts[other];
-            let members = Members(papers.trust.listed.clone());
+            let members = Members(credentials.trust.listed.clone());
             let now = self.hosts[by].clock(self.now()).wall;
-            members.admit(peer.id, papers.signer(&peer.papers.root))
-                && members.is_in_time(peer.id, peer.papers.expires, now)
+            members.admit(peer.id, credentials.signer(&peer.credentials.root))
+                && members.is_in_time(peer.id, peer.credentials.expires, now)
         };
         let is_admitted = admits(a, b) && admits(b, a);
         if !is_admitted {
             self.counts.strangers += 1;
             self.refused.insert((a.min(b), a.max(b)), self.now + DIAL_AGAIN_AFTER);
-            self.tell_if_removed(a, b);
-            self.tell_if_removed(b, a);
+            self.notify_if_removed(a, b);
+            self.notify_if_removed(b, a);
         }
         is_admitted
     }
 
     /// A manager tells a node that it refuses whether that was removed from the cluster.
-    fn tell_if_removed(&mut self, by: usize, other: usize) {
+    fn notify_if_removed(&mut self, by: usize, other: usize) {
         let manager = &self.hosts[by];
         let node = &self.hosts[other];
         let is_removed = manager.control().is_some_and(|control| control.store().is_banned(node.id));
@@ -215,13 +215,13 @@ impl Sim {
     /// Adopts what a node's replicated state says about members and roots, and ends the links that do not fit any more.
     pub(super) fn trust(&mut self, index: usize, trust: Trust) {
         let members = Members(trust.listed.clone());
-        self.hosts[index].papers.trust = trust;
+        self.hosts[index].credentials.trust = trust;
         let now = self.hosts[index].clock(self.now()).wall;
         for peer in (0..self.hosts.len()).filter(|peer| *peer != index) {
-            let papers = &self.hosts[index].papers;
+            let credentials = &self.hosts[index].credentials;
             let other = &self.hosts[peer];
-            let is_newest = other.granted.key_generation == generation(papers.newest_root());
-            let stays = members.may_stay(other.id, is_newest, other.papers.expires, now);
+            let is_newest = other.granted.key_generation == generation(credentials.newest_root());
+            let stays = members.may_stay(other.id, is_newest, other.credentials.expires, now);
             if !stays && self.is_connected(index, other.id) {
                 self.reset(index, peer);
             }

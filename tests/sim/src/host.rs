@@ -18,7 +18,7 @@ use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{ClusterId, Key, Level, NodeId, Now, ObjectId, ServiceId, TaskId, Time, WallTime};
 
-use super::certificates::Papers;
+use super::certificates::Credentials;
 use super::{MemberEvent, Options};
 
 /// An image whose containers can be created but not started.
@@ -70,7 +70,7 @@ pub struct Host {
     /// Generations of the managers' key that the node has.
     pub keys: BTreeSet<u64>,
     /// The rest of the node's certificate, and what it knows to judge those of others.
-    pub(super) papers: Papers,
+    pub(super) credentials: Credentials,
     /// Number of starts and crashes of the daemon. Events that were queued for an earlier life are dropped.
     pub life: u64,
     /// What the daemon's version can read. A change counts from the next start on.
@@ -112,7 +112,7 @@ impl Host {
             id,
             granted,
             keys: if role == Role::Manager { BTreeSet::from([1]) } else { BTreeSet::new() },
-            papers: Papers::first(now),
+            credentials: Credentials::first(now),
             life: 0,
             level: Level::OWN,
             paused: false,
@@ -179,7 +179,7 @@ impl Host {
         self.incarnation += 1;
         self.paused = false;
         self.held_back.clear();
-        self.papers.restart(seed, self.clock(now));
+        self.credentials.restart(seed, self.clock(now));
         self.met.clear();
         self.arrivals.clear();
         self.wake_at = None;

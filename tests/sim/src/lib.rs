@@ -168,7 +168,7 @@ impl Sim {
     /// # Panics
     /// Panics if the nodes cannot form a cluster, since there is nothing to test then.
     pub fn new(options: Options) -> Self {
-        trace::tell_if_wanted();
+        trace::enable_from_env();
         let mut sim = Self {
             options,
             now: Time(1_000),

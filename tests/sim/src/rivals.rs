@@ -59,7 +59,7 @@ pub struct Outcome {
 }
 
 #[derive(Debug, Clone)]
-enum What {
+enum Operation {
     Append { list: ServiceId, tag: String },
     Create { id: ServiceId },
     Remove { id: ServiceId },
@@ -68,25 +68,25 @@ enum What {
 
 #[derive(Debug, Clone)]
 struct Op {
-    what: What,
+    what: Operation,
     asked: Time,
-    answered: Option<(Time, Said)>,
+    answered: Option<(Time, Reply)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Said {
+enum Reply {
     Done,
     Denied(String),
     Refused,
     Unsure,
 }
 
-fn said(result: &Result<shoal_protocol::write::Written, WriteError>) -> Said {
+fn classify(result: &Result<shoal_protocol::write::Written, WriteError>) -> Reply {
     match result {
-        Ok(_) => Said::Done,
-        Err(WriteError::NoQuorum(text)) if text.contains("refused until") => Said::Refused,
-        Err(WriteError::NoQuorum(_)) => Said::Unsure,
-        Err(error) => Said::Denied(error.to_string()),
+        Ok(_) => Reply::Done,
+        Err(WriteError::NoQuorum(text)) if text.contains("refused until") => Reply::Refused,
+        Err(WriteError::NoQuorum(_)) => Reply::Unsure,
+        Err(error) => Reply::Denied(error.to_string()),
     }
 }
 
@@ -138,13 +138,13 @@ impl Clients {
                     rollback: false,
                     credentials: CredentialsChange::Keep,
                 };
-                (What::Append { list, tag }, write)
+                (Operation::Append { list, tag }, write)
             }
             12..=15 => {
                 let id = ServiceId(random.random::<u128>() | 1 << 100);
                 let name = random.random_range(0..NAMES);
                 (
-                    What::Create { id },
+                    Operation::Create { id },
                     Write::CreateService { id, spec: spec(&format!("n{name}"), "", 9000 + name), credentials: None },
                 )
             }
@@ -152,13 +152,13 @@ impl Clients {
                 let ids: Vec<ServiceId> =
                     control.store().services().map(|(id, ..)| id).filter(|id| id.0 > 1 << 90).collect();
                 let Some(&id) = ids.get(random.random_range(0..ids.len().max(1))) else { return };
-                (What::Remove { id }, Write::RemoveService { id })
+                (Operation::Remove { id }, Write::RemoveService { id })
             }
             _ if mix.roles => {
                 let node = random.random_range(0..sim.len());
                 let role = if random.random_range(0..3) == 0 { Role::Worker } else { Role::Manager };
                 if let Some(request) = sim.give_role(at, node, role) {
-                    self.ops.insert(request, Op { what: What::Role, asked, answered: None });
+                    self.ops.insert(request, Op { what: Operation::Role, asked, answered: None });
                 }
                 return;
             }
@@ -171,7 +171,7 @@ impl Clients {
     fn listen(&mut self, sim: &Sim) {
         let now = sim.now().time;
         for (request, op) in self.ops.iter_mut().filter(|(_, op)| op.answered.is_none()) {
-            op.answered = sim.answer(*request).map(|result| (now, said(result)));
+            op.answered = sim.answer(*request).map(|result| (now, classify(result)));
             if let Some((_, said)) = &op.answered {
                 tracing::info!(request, what = ?op.what, asked_ms = op.asked.0, ?said, "client got an answer");
             }

@@ -25,20 +25,20 @@ static NAMES: Mutex<Vec<String>> = Mutex::new(Vec::new());
 ///
 /// # Errors
 /// Fails if the filter is invalid.
-pub fn tell(filter: &str) -> anyhow::Result<()> {
-    let lines = tracing_subscriber::fmt().with_env_filter(EnvFilter::try_new(filter)?).with_timer(Moment);
-    lines.with_level(false).with_target(false).with_ansi(false).with_writer(|| Named).init();
+pub fn enable(filter: &str) -> anyhow::Result<()> {
+    let lines = tracing_subscriber::fmt().with_env_filter(EnvFilter::try_new(filter)?).with_timer(SimulatedTimer);
+    lines.with_level(false).with_target(false).with_ansi(false).with_writer(|| NodeNamingWriter).init();
     Ok(())
 }
 
-/// Environment variable that prints every simulation, in tests as well. Its value is the filter for [`tell`].
+/// Environment variable that prints every simulation, in tests as well. Its value is the filter for [`enable`].
 const VARIABLE: &str = "SHOAL_SIM_LOG";
 
-/// Calls [`tell`] if the environment asks for it.
-pub(super) fn tell_if_wanted() {
+/// Calls [`enable`] if the environment asks for it.
+pub(super) fn enable_from_env() {
     static ONCE: Once = Once::new();
     if let Ok(filter) = std::env::var(VARIABLE) {
-        ONCE.call_once(|| tell(&filter).expect("SHOAL_SIM_LOG is a filter such as debug"));
+        ONCE.call_once(|| enable(&filter).expect("SHOAL_SIM_LOG is a filter such as debug"));
     }
 }
 
@@ -53,9 +53,9 @@ pub(super) fn name(nodes: impl Iterator<Item = NodeId>) {
     *NAMES.lock() = nodes.map(|node| node.to_string()).collect();
 }
 
-struct Moment;
+struct SimulatedTimer;
 
-impl FormatTime for Moment {
+impl FormatTime for SimulatedTimer {
     fn format_time(&self, line: &mut Writer<'_>) -> fmt::Result {
         let ms = NOW.load(Ordering::Relaxed);
         let node = NODE.load(Ordering::Relaxed);
@@ -63,9 +63,9 @@ impl FormatTime for Moment {
     }
 }
 
-struct Named;
+struct NodeNamingWriter;
 
-impl Write for Named {
+impl Write for NodeNamingWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut text = String::from_utf8_lossy(line).into_owned();
         for (at, name) in NAMES.lock().iter().enumerate() {

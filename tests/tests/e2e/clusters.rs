@@ -50,14 +50,14 @@ const PROGRAMS: [Program; 3] = [
         write: |member| {
             let silence = r#"{"matchers": [{"name": "a", "value": "b", "isRegex": false}], "startsAt": "2020-01-01T00:00:00Z",
                 "endsAt": "2099-01-01T00:00:00Z", "createdBy": "a test", "comment": "kept"}"#;
-            let answer = member.ask(9093, "POST", "/api/v2/silences", silence)?;
+            let answer = member.request(9093, "POST", "/api/v2/silences", silence)?;
             ensure!(answer["silenceID"].is_string(), "{answer}");
             Ok(())
         },
         count: |member| {
-            let silences = member.ask(9093, "GET", "/api/v2/silences", "")?;
+            let silences = member.request(9093, "GET", "/api/v2/silences", "")?;
             ensure!(silences[0]["comment"] == "kept", "it has lost its silence: {silences}");
-            let peers = member.ask(9093, "GET", "/api/v2/status", "")?;
+            let peers = member.request(9093, "GET", "/api/v2/status", "")?;
             Ok(peers["cluster"]["peers"].as_array().map_or(0, Vec::len))
         },
     },
@@ -67,14 +67,14 @@ const PROGRAMS: [Program; 3] = [
         seed: Some("--new"),
         write: |member| {
             // Keys and values are in Base64, which any four letters are.
-            let answer = member.ask(2379, "POST", "/v3/kv/put", r#"{"key": "word", "value": "kept"}"#)?;
+            let answer = member.request(2379, "POST", "/v3/kv/put", r#"{"key": "word", "value": "kept"}"#)?;
             ensure!(answer["header"].is_object(), "{answer}");
             Ok(())
         },
         count: |member| {
-            let kept = member.ask(2379, "POST", "/v3/kv/range", r#"{"key": "word"}"#)?;
+            let kept = member.request(2379, "POST", "/v3/kv/range", r#"{"key": "word"}"#)?;
             ensure!(kept["kvs"][0]["value"] == "kept", "it has {kept}");
-            let list = member.ask(2379, "POST", "/v3/cluster/member/list", "{}")?;
+            let list = member.request(2379, "POST", "/v3/cluster/member/list", "{}")?;
             Ok(list["members"].as_array().map_or(0, Vec::len))
         },
     },
@@ -99,7 +99,7 @@ struct Member {
 }
 
 impl Member {
-    fn ask(&self, port: u16, method: &str, path: &str, body: &str) -> Result<Value> {
+    fn request(&self, port: u16, method: &str, path: &str, body: &str) -> Result<Value> {
         let own = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port);
         let answer =
             http::in_namespace(Some(&self.namespace), || http::request(own, method, path, body, QUESTION_WAIT))?;

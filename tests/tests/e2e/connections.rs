@@ -48,12 +48,12 @@ fn outlive(lab: &Lab) -> Result<()> {
     let mut kept = BTreeMap::new();
     wait_until("there is a connection to each task", WAIT, || {
         let mut connection = Connection::open(&client.namespace, address)?;
-        kept.insert(connection.ask()?, connection);
+        kept.insert(connection.request()?, connection);
         Ok(kept.len() == 2)
     })?;
     let mut go_on = |what: &str| {
         kept.iter_mut().try_for_each(|(task, connection)| {
-            let answered = connection.ask().with_context(|| format!("a connection broke: {what}"))?;
+            let answered = connection.request().with_context(|| format!("a connection broke: {what}"))?;
             ensure!(answered == *task, "another task answered on a connection: {what}");
             anyhow::Ok(())
         })
@@ -76,10 +76,10 @@ fn outlive(lab: &Lab) -> Result<()> {
     wait_until("another task takes its place", WAIT, || {
         Ok(wait_found(lab, "web", 2)?.keys().all(|task| task != victim))
     })?;
-    let broken = kept.remove(victim).context("no connection to it")?.ask();
+    let broken = kept.remove(victim).context("no connection to it")?.request();
     ensure!(broken.is_err(), "a task answers that was killed: {broken:?}");
     let (task, connection) = kept.iter_mut().next().context("no other connection")?;
-    ensure!(connection.ask().context("a connection broke as another task was replaced")? == *task);
+    ensure!(connection.request().context("a connection broke as another task was replaced")? == *task);
     Ok(())
 }
 
@@ -94,7 +94,7 @@ impl Connection {
     }
 
     /// Returns the task that answers.
-    fn ask(&mut self) -> Result<String> {
+    fn request(&mut self) -> Result<String> {
         self.0.get_mut().write_all(b"GET / HTTP/1.1\r\nHost: web\r\nConnection: keep-alive\r\n\r\n")?;
         let mut length = None;
         loop {

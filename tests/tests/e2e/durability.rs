@@ -110,7 +110,7 @@ fn writes_survive(lab: &Lab) -> Result<()> {
         let root = lab.node(1).shoal().ok(&["ca"])?;
         lab.node(1).shoal().ok(&["node", "rm", "--force", &lost])?;
         wait_until("the lost node's keys are replaced", WAIT, || Ok(lab.node(1).shoal().ok(&["ca"])? != root))?;
-        lab.note_tokens(lab.node(1))?;
+        lab.record_tokens(lab.node(1))?;
         wait_until("three voters are in place again", WAIT, || {
             let status = lab.node(1).shoal().status()?;
             let voters = status["Voters"].as_array().cloned().unwrap_or_default();

@@ -49,7 +49,7 @@ pub(crate) fn intrude(namespace: Option<PathBuf>, address: SocketAddr) -> Result
         let visits = PROTOCOLS.iter().flat_map(|protocol| sayings.iter().map(move |saying| (protocol, saying)));
         let visits = visits.map(|(protocol, (name, bytes))| async move {
             let context = || format!("{name} on {protocol}");
-            let said = tokio::time::timeout(DEADLINE, say(address, protocol, bytes)).await;
+            let said = tokio::time::timeout(DEADLINE, send_raw(address, protocol, bytes)).await;
             let answer = said.with_context(context)?.with_context(context)?;
             ensure!(answer.is_empty(), "{} was answered: {answer:?}", context());
             Ok(())
@@ -61,7 +61,7 @@ pub(crate) fn intrude(namespace: Option<PathBuf>, address: SocketAddr) -> Result
 }
 
 /// Connects, opens a stream, sends `bytes` and waits until the node closes the connection. Returns the node's answer.
-async fn say(address: SocketAddr, protocol: &'static str, bytes: &[u8]) -> Result<Vec<u8>> {
+async fn send_raw(address: SocketAddr, protocol: &'static str, bytes: &[u8]) -> Result<Vec<u8>> {
     let mut swarm = libp2p::SwarmBuilder::with_new_identity()
         .with_tokio()
         .with_tcp(tcp::Config::default(), noise::Config::new, yamux::Config::default)?

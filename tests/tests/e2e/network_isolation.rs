@@ -71,13 +71,13 @@ fn keep(lab: &Lab) -> Result<()> {
 
     let capture = listen(lab)?;
     for _ in 0..REPEATS {
-        places[0].ask(places[1].address, &format!("/bytes?n=1&{MARKER}"))?;
+        places[0].request(places[1].address, &format!("/bytes?n=1&{MARKER}"))?;
     }
     check_wire(lab, capture, &[1])
 }
 
 impl Place {
-    fn ask(&self, address: Ipv4Addr, path: &str) -> Result<http::Answer> {
+    fn request(&self, address: Ipv4Addr, path: &str) -> Result<http::Answer> {
         http::in_namespace(Some(&self.namespace), || http::get(SocketAddr::new(address.into(), 80), path, LIMIT))
     }
 
@@ -108,7 +108,7 @@ impl Place {
     /// service.
     fn is_seen(&self, tasks: &BTreeMap<String, Place>) -> Result<()> {
         let client = |address| -> Result<String> {
-            let seen = self.ask(address, "/client")?.fields().remove("Client").context("no client")?;
+            let seen = self.request(address, "/client")?.fields().remove("Client").context("no client")?;
             Ok(seen
                 .rsplit_once(':')
                 .unwrap_or_default()

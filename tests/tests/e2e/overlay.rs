@@ -303,7 +303,7 @@ fn loses_a_node(lab: &Lab, http: &BTreeMap<String, Place>, shop: &Place) -> Resu
     let mut led_away = None;
     wait_until("datagrams go to another node", WAIT, || {
         let socket = shop.socket(shared)?;
-        let task = ask(&socket).context("no task answered a datagram")?;
+        let task = round_trip(&socket).context("no task answered a datagram")?;
         let node = http.get(&task).context("an unknown task answered")?.node;
         led_away = Some((node, socket)).filter(|(node, _)| *node != shop.node);
         Ok(led_away.is_some())
@@ -321,7 +321,7 @@ fn loses_a_node(lab: &Lab, http: &BTreeMap<String, Place>, shop: &Place) -> Resu
             ensure!(!lost.contains(&task), "a lost task answered");
             longest = longest.max(began.elapsed());
         }
-        if answered.is_none() && ask(&socket).is_some_and(|task| !lost.contains(&task)) {
+        if answered.is_none() && round_trip(&socket).is_some_and(|task| !lost.contains(&task)) {
             answered = Some(died.elapsed());
         }
     }
@@ -333,7 +333,7 @@ fn loses_a_node(lab: &Lab, http: &BTreeMap<String, Place>, shop: &Place) -> Resu
 }
 
 /// Sends a datagram. Returns the task that answers, or `None` after the timeout.
-fn ask(socket: &UdpSocket) -> Option<String> {
+fn round_trip(socket: &UdpSocket) -> Option<String> {
     socket.send(b"who?").ok()?;
     let mut answer = [0; 4096];
     let count = socket.recv(&mut answer).ok()?;

@@ -15,10 +15,10 @@ const SIZES: [(u32, u32); 3] = [(390, 844), (820, 1180), (1280, 900)];
 #[ignore = "needs root"]
 fn a_browser_shows_the_cluster_as_it_changes() -> Result<()> {
     let cluster = formed(2)?;
-    check(&cluster, look(&cluster))
+    check(&cluster, check_page(&cluster))
 }
 
-fn look(lab: &Lab) -> Result<()> {
+fn check_page(lab: &Lab) -> Result<()> {
     serve(lab, 2)?;
     let host = ["--host".to_owned(), "tcp://127.0.0.1:2375".to_owned()];
     let node = lab.node(1);

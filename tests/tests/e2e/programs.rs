@@ -109,7 +109,7 @@ fn far_from_its_image(lab: &Lab) -> Result<()> {
     let program = PROGRAMS.iter().find(|program| program.name == "postgres").context("there is no PostgreSQL")?;
     let trial = Trial { lab, program, image: registry.image("postgres") };
     trial.create(|args| registry.shoal(lab.node(1), MARKER, args)?.success())?;
-    wait_until("it answers", ANSWER_WAIT, || trial.ask().map(|()| true))?;
+    wait_until("it answers", ANSWER_WAIT, || trial.check_answer().map(|()| true))?;
     let rows = ballast()?.len() / 1000;
     trial.execute(&format!(
         "psql -qU postgres app -c \"CREATE TABLE kept AS SELECT 'kept'\" -c \"CREATE TABLE ballast AS SELECT repeat(md5(number::text), 30) FROM \
@@ -156,7 +156,7 @@ impl Trial<'_> {
         }
         let start = Instant::now();
         self.create(|args| shoal.ok(args))?;
-        wait_until("it answers", ANSWER_WAIT, || self.ask().map(|()| true))?;
+        wait_until("it answers", ANSWER_WAIT, || self.check_answer().map(|()| true))?;
         let first = start.elapsed();
         if let Some(data) = &self.program.data {
             self.execute(data.write)?;
@@ -226,7 +226,7 @@ impl Trial<'_> {
             let silence = scope.spawn(|| self.longest_silence(&is_over));
             let done = action(home).and_then(|()| {
                 wait_until("a new task runs", ANSWER_WAIT, || Ok(self.task()?.0 != old))?;
-                wait_until("it answers", ANSWER_WAIT, || self.ask().map(|()| true))
+                wait_until("it answers", ANSWER_WAIT, || self.check_answer().map(|()| true))
             });
             is_over.store(true, Ordering::Relaxed);
             let silence = silence.join().map_err(|_| anyhow!("the program was not asked to the end"))?;
@@ -242,7 +242,7 @@ impl Trial<'_> {
         let mut answered = Instant::now();
         let mut longest = Duration::ZERO;
         while !is_over.load(Ordering::Relaxed) {
-            if self.ask().is_ok() {
+            if self.check_answer().is_ok() {
                 longest = longest.max(answered.elapsed());
                 answered = Instant::now();
             }
@@ -252,7 +252,7 @@ impl Trial<'_> {
     }
 
     /// Asks the program through its published port, from outside of the cluster.
-    fn ask(&self) -> Result<()> {
+    fn check_answer(&self) -> Result<()> {
         let address = SocketAddr::new(self.lab.node(1).address(), PUBLISHED);
         http::in_namespace(self.lab.client_namespace().as_deref(), || {
             let mut stream = TcpStream::connect_timeout(&address, QUESTION_WAIT)?;

@@ -28,7 +28,7 @@ fn learn(lab: &Lab) -> Result<()> {
     lab.node(1).shoal().ok(&["service", "update", "--label-rm", &format!("shoal.proxy.{PUBLISHED}"), "http"])?;
     for through in [1, 2] {
         let address = SocketAddr::new(lab.node(through).address(), PUBLISHED);
-        wait_until("no header comes any more", WAIT, || Ok(ask(lab, address).is_err()))?;
+        wait_until("no header comes any more", WAIT, || Ok(send_request(lab, address).is_err()))?;
     }
     lab.node(2).shoal().ok(&["service", "update", "--publish-add", &publish("v2"), "http"])?;
     all_ways(lab, "v2")?;
@@ -47,7 +47,7 @@ fn all_ways(lab: &Lab, version: &str) -> Result<()> {
         let addresses = [IpAddr::V4(network::SHOAL.address(through)), IpAddr::V6(network::SHOAL.address_v6(through))];
         for address in addresses.map(|address| SocketAddr::new(address, PUBLISHED)) {
             wait_until(&format!("a client of {address} is told of in version {version}"), WAIT, || {
-                let (client, answer) = ask(lab, address)?;
+                let (client, answer) = send_request(lab, address)?;
                 let fields = answer.fields();
                 let field = |name: &str| fields.get(name).map(String::as_str).unwrap_or_default();
                 ensure!(field("Node") == "n2", "not the task on n2 answered: {fields:?}");
@@ -61,7 +61,7 @@ fn all_ways(lab: &Lab, version: &str) -> Result<()> {
 }
 
 /// Requests `/client`. Returns the client's real address with the answer.
-fn ask(lab: &Lab, address: SocketAddr) -> Result<(SocketAddr, Answer)> {
+fn send_request(lab: &Lab, address: SocketAddr) -> Result<(SocketAddr, Answer)> {
     http::in_namespace(lab.client_namespace().as_deref(), || {
         let mut stream = TcpStream::connect_timeout(&address, REQUEST_WAIT)?;
         stream.set_read_timeout(Some(REQUEST_WAIT))?;

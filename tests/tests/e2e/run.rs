@@ -1,11 +1,9 @@
 //! Commands that find their node by themselves: `run`, `ps`, `logs` and `restart`.
 
-use std::fs;
 use std::process::Stdio;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-use shoal_containers::conformance::TestImage;
 use shoal_tests::lab::Lab;
 use shoal_tests::wait::wait_until;
 
@@ -20,18 +18,15 @@ fn a_program_runs_once_on_another_node() -> Result<()> {
 
 fn run(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
-    let image = TestImage::build()?;
-    let archive = lab.node(1).dir().join("busybox.tar");
-    fs::write(&archive, &image.archive)?;
-    shoal.ok(&["image", "load", "--all", "-i", archive.to_str().context("a path that is not UTF-8")?])?;
+    let image = crate::load_busybox(lab)?;
     let on_n2 = ["run", "--no-resolve-image", "--constraint", "node.hostname==n2"];
-    let line = |flags: &[&'static str], script| [&on_n2[..], flags, &[&image.reference, "sh", "-c", script]].concat();
+    let line = |flags: &[&'static str], script| [&on_n2[..], flags, &[&image, "sh", "-c", script]].concat();
 
     let failed = shoal.run(&line(&["--rm", "-e", "A=b"], "echo $A; sleep 1; echo late >&2; exit 3"))?;
     ensure!((failed.code, &*failed.stdout, &*failed.stderr) == (3, "b\n", "late\n"), "{failed:?}");
     ensure!(shoal.ok(&line(&["--name", "kept"], "printf done"))?.trim_end() == "done");
     ensure!(shoal.ok(&["logs", "--raw", "kept"])?.trim_end() == "done");
-    let missing = shoal.run(&[&on_n2[..], &[&image.reference, "/missing"]].concat())?;
+    let missing = shoal.run(&[&on_n2[..], &[&image, "/missing"]].concat())?;
     ensure!(missing.code == 125 && missing.stderr.contains("/missing"), "{missing:?}");
 
     let mut client = shoal.command(&line(&[], "trap exit TERM; sleep 999 & wait")).stdout(Stdio::null()).spawn()?;
@@ -43,7 +38,7 @@ fn run(lab: &Lab) -> Result<()> {
     wait_until("it has ended", WAIT, || Ok(lab.node(2).tasks().is_empty()))?;
     ensure!(shoal.ok(&["service", "ls", "--format", "{{.Name}}"])? == "kept\n");
 
-    let settings = ["--name", "web", "--stop-signal", "SIGKILL", &image.reference, "sleep", "999"];
+    let settings = ["--name", "web", "--stop-signal", "SIGKILL", &image, "sleep", "999"];
     shoal.ok(&[&CREATE[..], &settings].concat())?;
     let before = shoal.ok(&["ps", "-q"])?;
     shoal.ok(&["restart", "web"])?;

@@ -45,7 +45,7 @@ fn datagrams(lab: &Lab) -> Result<()> {
     let clients: Vec<Client> = lab.nodes().map(|node| Client::new(lab, node.address())).collect::<Result<_>>()?;
     let mut tasks = Vec::new();
     for client in &clients {
-        wait_until("a datagram is answered", WAIT, || Ok(client.ask(b"hello")?.is_some()))?;
+        wait_until("a datagram is answered", WAIT, || Ok(client.round_trip(b"hello")?.is_some()))?;
         tasks.push(client.patiently(b"again")?);
     }
     // The clients of this task, the first one and perhaps others, must reach another task afterwards.
@@ -83,7 +83,7 @@ impl Client {
     }
 
     /// Sends a datagram once. Returns the task that answered, or `None` after the timeout.
-    fn ask(&self, datagram: &[u8]) -> Result<Option<String>> {
+    fn round_trip(&self, datagram: &[u8]) -> Result<Option<String>> {
         if self.0.send(datagram).is_err() {
             return Ok(None);
         }
@@ -101,7 +101,7 @@ impl Client {
         self.0.set_nonblocking(false)?;
         let deadline = Instant::now() + WAIT;
         loop {
-            if let Some(task) = self.ask(datagram)? {
+            if let Some(task) = self.round_trip(datagram)? {
                 return Ok(task);
             }
             ensure!(Instant::now() < deadline, "no answer within {WAIT:?}");

@@ -17,7 +17,7 @@ const LABEL_BYTES_MAX: usize = 63;
 
 /// Prints a service's answer, for `whoami ask NAME`.
 pub fn print(name: &str) -> ExitCode {
-    match ask(name) {
+    match call(name) {
         Ok(answer) => {
             print!("{answer}");
             ExitCode::SUCCESS
@@ -30,7 +30,7 @@ pub fn print(name: &str) -> ExitCode {
 }
 
 /// Returns a service's answer to `GET /` on port 80.
-pub fn ask(name: &str) -> io::Result<String> {
+pub fn call(name: &str) -> io::Result<String> {
     let address = resolve(name)?;
     let mut stream = TcpStream::connect_timeout(&(address, 80).into(), LIMIT)?;
     stream.set_read_timeout(Some(LIMIT))?;

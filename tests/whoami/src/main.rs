@@ -388,7 +388,7 @@ fn answer(stream: &mut TcpStream, request: &Request, client: &str, identity: &st
             WELL.store(false, Ordering::SeqCst);
             respond(stream, "200 OK", keep, identity, with_body)
         }
-        "/ask" => match client::ask(request.query.strip_prefix("name=").unwrap_or_default()) {
+        "/ask" => match client::call(request.query.strip_prefix("name=").unwrap_or_default()) {
             Ok(answer) => respond(stream, "200 OK", keep, &answer, with_body),
             Err(error) => respond(stream, "502 Bad Gateway", keep, &format!("{error}\n"), with_body),
         },

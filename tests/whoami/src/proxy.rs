@@ -13,7 +13,7 @@ const LINE_BYTES_MAX: usize = 107;
 
 /// The content of a header.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct ProxyHeader {
     /// Version of the header, 1 or 2.
     pub version: u8,
     /// Address of the client.
@@ -23,13 +23,13 @@ pub struct Told {
 }
 
 /// Reads a header, and nothing after it.
-pub fn read(stream: &mut impl Read) -> io::Result<Told> {
+pub fn read(stream: &mut impl Read) -> io::Result<ProxyHeader> {
     let mut start = [0; SIGNATURE.len()];
     stream.read_exact(&mut start)?;
     if start == SIGNATURE { read_binary(stream) } else { read_line(stream, start.to_vec()) }
 }
 
-fn read_line(stream: &mut impl Read, mut line: Vec<u8>) -> io::Result<Told> {
+fn read_line(stream: &mut impl Read, mut line: Vec<u8>) -> io::Result<ProxyHeader> {
     while !line.ends_with(b"\r\n") {
         if line.len() == LINE_BYTES_MAX {
             return Err(invalid("a line of version 1 has no end"));
@@ -50,10 +50,10 @@ fn read_line(stream: &mut impl Read, mut line: Vec<u8>) -> io::Result<Told> {
         }
         Ok(SocketAddr::new(ip, port.parse().map_err(io::Error::other)?))
     };
-    Ok(Told { version: 1, client: address(from, from_port)?, server: address(to, to_port)? })
+    Ok(ProxyHeader { version: 1, client: address(from, from_port)?, server: address(to, to_port)? })
 }
 
-fn read_binary(stream: &mut impl Read) -> io::Result<Told> {
+fn read_binary(stream: &mut impl Read) -> io::Result<ProxyHeader> {
     let mut head = [0; 4];
     stream.read_exact(&mut head)?;
     let [command, family, length @ ..] = head;
@@ -75,7 +75,7 @@ fn read_binary(stream: &mut impl Read) -> io::Result<Told> {
     };
     let ports = rest.get(if family == 0x11 { 8..12 } else { 32..36 }).ok_or_else(|| invalid("too short"))?;
     let port = |at: usize| u16::from_be_bytes([ports[at], ports[at + 1]]);
-    Ok(Told { version: 2, client: SocketAddr::new(client, port(0)), server: SocketAddr::new(server, port(2)) })
+    Ok(ProxyHeader { version: 2, client: SocketAddr::new(client, port(0)), server: SocketAddr::new(server, port(2)) })
 }
 
 fn addresses<const BYTES: usize>(bytes: &[u8]) -> Option<[[u8; BYTES]; 2]> {
@@ -107,7 +107,7 @@ mod tests {
             let bytes = [&header[..], b"GET /"].concat();
             let mut rest = &bytes[..];
             let told = read(&mut rest).unwrap();
-            let want = Told { version, client: client.parse().unwrap(), server: server.parse().unwrap() };
+            let want = ProxyHeader { version, client: client.parse().unwrap(), server: server.parse().unwrap() };
             assert_eq!((told, rest), (want, &b"GET /"[..]));
         }
     }

@@ -1,34 +1,34 @@
-//! Decides where a copy arrives, by the rules of `cp -a`. Pure.
+//! Chooses the destination of a copy, by the rules of `cp -a`. Pure.
 
 use std::path::Path;
 
 use crate::error::CliError;
 
-/// What is at a path.
+/// The type of file at a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Directory,
     Other,
 }
 
-/// The place of a copy.
+/// The directory and name that a copy gets.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Landing {
+pub(super) struct Destination {
     /// The directory that gets it, which has to exist.
     pub(super) directory: String,
     /// Its name there; `.` if the directory gets the content of the source.
     pub(super) name: String,
 }
 
-impl Landing {
+impl Destination {
     /// Returns the place for a source, given what is at the destination.
     pub(super) fn choose((source, kind): (&str, Kind), (to, there): (&str, Option<Kind>)) -> Result<Self, CliError> {
         match (kind, there) {
-            (_, Some(Kind::Directory)) => Ok(Self { directory: to.to_owned(), name: last_name(source).to_owned() }),
+            (_, Some(Kind::Directory)) => Ok(Self { directory: to.to_owned(), name: base_name(source).to_owned() }),
             (Kind::Directory, Some(Kind::Other)) => {
                 Err(CliError::Failed(format!("cannot copy the directory {source} to the file {to}")))
             }
-            (Kind::Other, None) if to.ends_with('/') || last_name(to) == "." => {
+            (Kind::Other, None) if to.ends_with('/') || base_name(to) == "." => {
                 Err(CliError::Failed(format!("no such directory: {to}")))
             }
             (Kind::Other, Some(Kind::Other)) | (_, None) => {
@@ -43,7 +43,7 @@ impl Landing {
 }
 
 /// Returns the last name of a path; `.` if it stands for the content of a directory.
-pub(super) fn last_name(path: &str) -> &str {
+pub(super) fn base_name(path: &str) -> &str {
     match path.trim_end_matches('/').rsplit('/').next() {
         None | Some("" | "..") => ".",
         Some(name) => name,
@@ -70,8 +70,9 @@ mod tests {
             (("/a/dir/.", Directory), ("/b", Some(Directory)), Some(("/b", "."))),
             (("/", Directory), ("/b", Some(Directory)), Some(("/b", "."))),
         ] {
-            let want = want.map(|(directory, name)| Landing { directory: directory.to_owned(), name: name.to_owned() });
-            assert_eq!(Landing::choose(source, destination).ok(), want, "{source:?} {destination:?}");
+            let want =
+                want.map(|(directory, name)| Destination { directory: directory.to_owned(), name: name.to_owned() });
+            assert_eq!(Destination::choose(source, destination).ok(), want, "{source:?} {destination:?}");
         }
     }
 }

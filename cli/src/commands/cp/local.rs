@@ -4,11 +4,11 @@ use std::fs;
 use std::io::{self, Read, Write};
 use std::path::Path;
 
-use super::destination::{Kind, Landing};
+use super::destination::{Destination, Kind};
 use crate::error::CliError;
 
 /// Returns the path to which a link leads, or the path itself, and what is there.
-pub(super) fn followed(path: &str) -> Result<(String, Option<Kind>), CliError> {
+pub(super) fn resolve_link(path: &str) -> Result<(String, Option<Kind>), CliError> {
     match fs::canonicalize(path) {
         Ok(real) if real.is_dir() => Ok((path.to_owned(), Some(Kind::Directory))),
         Ok(real) if real.is_file() => Ok((real.display().to_string(), Some(Kind::Other))),
@@ -32,29 +32,29 @@ pub(super) fn pack(source: &Path, name: &str, out: impl Write) -> io::Result<()>
     archive.into_inner()?.flush()
 }
 
-/// Unpacks an archive whose entries begin with `name`. Nothing is written outside of the landing's directory. A copy
+/// Unpacks an archive whose entries begin with `name`. Nothing is written outside of the destination. A copy
 /// under another name arrives whole or not at all.
-pub(super) fn unpack(from: impl Read, name: &str, landing: &Landing, keeps_owners: bool) -> io::Result<()> {
-    let directory = Path::new(&landing.directory);
-    let mut archive = tar::Archive::new(Whole(from));
+pub(super) fn unpack(from: impl Read, name: &str, destination: &Destination, keeps_owners: bool) -> io::Result<()> {
+    let directory = Path::new(&destination.directory);
+    let mut archive = tar::Archive::new(FailOnEof(from));
     archive.set_preserve_ownerships(keeps_owners);
     archive.set_preserve_permissions(keeps_owners);
-    if name == landing.name {
+    if name == destination.name {
         archive.unpack(directory)?;
     } else {
         let beside = tempfile::Builder::new().prefix(".shoal-cp-").tempdir_in(directory)?;
         let content = beside.path().join("content");
         archive.unpack(&content)?;
-        fs::rename(if name == "." { content } else { content.join(name) }, directory.join(&landing.name))?;
+        fs::rename(if name == "." { content } else { content.join(name) }, directory.join(&destination.name))?;
     }
     // The sender fails unless all is read.
     io::copy(&mut archive.into_inner().0, &mut io::sink()).map(drop)
 }
 
-/// Fails where a stream ends, because an archive has a mark for its end and none is read beyond that.
-struct Whole<R>(R);
+/// A reader that treats the end of input as truncation: a complete archive is never read past its end marker.
+struct FailOnEof<R>(R);
 
-impl<R: Read> Read for Whole<R> {
+impl<R: Read> Read for FailOnEof<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self.0.read(buffer)? {
             0 if !buffer.is_empty() => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -69,8 +69,8 @@ mod tests {
 
     use super::*;
 
-    fn landing(directory: &Path, name: &str) -> Landing {
-        Landing { directory: directory.display().to_string(), name: name.to_owned() }
+    fn destination(directory: &Path, name: &str) -> Destination {
+        Destination { directory: directory.display().to_string(), name: name.to_owned() }
     }
 
     #[test]
@@ -81,9 +81,9 @@ mod tests {
             let to = tempfile::tempdir().unwrap();
             let mut archive = Vec::new();
             pack(from.path(), name, &mut archive).unwrap();
-            let cut = unpack(&archive[..1536], name, &landing(to.path(), "copy"), false).unwrap_err();
+            let cut = unpack(&archive[..1536], name, &destination(to.path(), "copy"), false).unwrap_err();
             assert_eq!((cut.kind(), fs::read_dir(to.path()).unwrap().count()), (io::ErrorKind::UnexpectedEof, 0));
-            unpack(&archive[..], name, &landing(to.path(), "copy"), false).unwrap();
+            unpack(&archive[..], name, &destination(to.path(), "copy"), false).unwrap();
             assert_eq!(fs::read_to_string(to.path().join("copy/a")).unwrap(), "new");
         }
     }
@@ -95,7 +95,7 @@ mod tests {
         symlink(elsewhere.path(), to.path().join("site")).unwrap();
         let mut archive = Vec::new();
         pack(from.path(), "site", &mut archive).unwrap();
-        assert!(unpack(&archive[..], "site", &landing(to.path(), "site"), false).is_err());
+        assert!(unpack(&archive[..], "site", &destination(to.path(), "site"), false).is_err());
         assert_eq!(fs::read_dir(elsewhere.path()).unwrap().count(), 0);
     }
 }

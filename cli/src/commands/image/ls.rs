@@ -61,14 +61,14 @@ const LISTING: Listing = Listing {
     ],
 };
 
-const OF_NODES: Listing =
+const CLUSTER_LISTING: Listing =
     Listing { table: r"{{.Repository}}\t{{.Tag}}\t{{.ID}}\t{{.CreatedSince}}\t{{.Size}}\t{{.Node}}", ..LISTING };
 
 /// Upper bound on the nodes that are asked at the same time.
-const NODES_AT_ONCE: usize = 16;
+const CONCURRENT_NODES_MAX: usize = 16;
 
 /// Text for an unknown value.
-const NOT_KNOWN: &str = "N/A";
+const UNKNOWN: &str = "N/A";
 
 /// Lists the images of this node.
 pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
@@ -77,7 +77,7 @@ pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
 }
 
 /// Lists the images of all nodes that answer. A worker, and a node in no cluster, know only their own.
-pub(crate) async fn everywhere(client: &Client, args: LsArgs) -> Result<(), CliError> {
+pub(crate) async fn run_on_all_nodes(client: &Client, args: LsArgs) -> Result<(), CliError> {
     if client.get::<Value>("/info").await?["Swarm"]["ControlAvailable"] != true {
         return run(client, args).await;
     }
@@ -90,7 +90,7 @@ pub(crate) async fn everywhere(client: &Client, args: LsArgs) -> Result<(), CliE
         }
         _ => Err(CliError::Failed("it is not ready".to_owned())),
     };
-    let answers: Vec<_> = stream::iter(&nodes).map(ask).buffered(NODES_AT_ONCE).collect().await;
+    let answers: Vec<_> = stream::iter(&nodes).map(ask).buffered(CONCURRENT_NODES_MAX).collect().await;
     let mut images = Vec::new();
     for (name, answer) in nodes.iter().map(|node| &node.description.hostname).zip(answers) {
         match answer {
@@ -99,7 +99,7 @@ pub(crate) async fn everywhere(client: &Client, args: LsArgs) -> Result<(), CliE
             Err(error) => warn(&[format!("WARNING: failed to list the images of node {name}: {error}")]),
         }
     }
-    print(&render_as(&OF_NODES, images, &args.list, time::now_nanos())?)
+    print(&render_as(&CLUSTER_LISTING, images, &args.list, time::now_nanos())?)
 }
 
 fn render(images: Vec<Image>, args: &ListArgs, now: i128) -> Result<String, CliError> {
@@ -133,11 +133,11 @@ fn render_as(
                 .flatten()
                 .find_map(|digest| digest.strip_prefix(repository)?.strip_prefix('@'));
             rows.push(Row {
-                containers: NOT_KNOWN,
+                containers: UNKNOWN,
                 created_at: time::utc(image.created),
                 digest: digest.unwrap_or("<none>").to_owned(),
-                shared_size: NOT_KNOWN,
-                unique_size: NOT_KNOWN,
+                shared_size: UNKNOWN,
+                unique_size: UNKNOWN,
                 created_since: format!("{} ago", time::human_duration(age)),
                 id: id_of(image),
                 node: node.clone(),

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_for_terminals() {
+    fn byte_counts_are_shown_only_on_terminals() {
         let lines = [
             json!({"status": "Pulling from lab/web", "id": "1"}),
             json!({"status": "Downloading", "id": "aa", "progressDetail": {"current": 1000, "total": 4000}}),

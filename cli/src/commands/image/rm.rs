@@ -16,7 +16,7 @@ pub(crate) struct RmArgs {
     images: Vec<String>,
 }
 
-/// Removes images from this node. By force, a missing one is told and is no failure, as with Docker.
+/// Removes images from this node. With `--force`, a missing image is only a warning, as with Docker.
 pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
     let force = u8::from(args.force);
     for_each(&args.images, async |name| match client.delete(&format!("/images/{}?force={force}", escape(name))).await {

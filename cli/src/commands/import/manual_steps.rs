@@ -11,8 +11,8 @@ pub(super) fn secrets(source: &Source, secrets: &[&Value]) -> Option<String> {
     let command = |secret: &&Value| {
         let spec = &secret["Spec"];
         let create =
-            format!("shoal secret create {}{}", flags("--label", &spec["Labels"]), quoted(text(&spec["Name"])));
-        match reader(source, secret) {
+            format!("shoal secret create {}{}", flags("--label", &spec["Labels"]), shell_quote(text(&spec["Name"])));
+        match read_secret_command(source, secret) {
             Some(read) => format!("  {read} | {create} -\n"),
             None => format!("  {create} FILE    # no running task has it as it was created\n"),
         }
@@ -22,7 +22,7 @@ pub(super) fn secrets(source: &Source, secrets: &[&Value]) -> Option<String> {
 }
 
 /// Returns a command that prints a secret from a running task. A template is filled in there, so it has none.
-fn reader(source: &Source, secret: &Value) -> Option<String> {
+fn read_secret_command(source: &Source, secret: &Value) -> Option<String> {
     let mut tasks = source.tasks.iter().filter(|task| runs(task) && secret["Spec"]["Templating"].is_null());
     tasks.find_map(|task| {
         let file =
@@ -31,8 +31,8 @@ fn reader(source: &Source, secret: &Value) -> Option<String> {
         let container = text(&task["Status"]["ContainerStatus"]["ContainerID"]);
         let node = host_of(source, task)?;
         let container = container.get(..12)?;
-        let read = format!("docker exec -u 0 {} cat {}", quoted(container), quoted(&path.to_string_lossy()));
-        Some(remotely(node, &read))
+        let read = format!("docker exec -u 0 {} cat {}", shell_quote(container), shell_quote(&path.to_string_lossy()));
+        Some(over_ssh(node, &read))
     })
 }
 
@@ -44,7 +44,7 @@ pub(super) fn labels(source: &Source, existing: &Existing) -> Option<String> {
     let command = |node: &Value| {
         let labels = flags("--label-add", &node["Spec"]["Labels"]);
         let name = text(&node["Description"]["Hostname"]);
-        format!("  shoal node update {labels}NODE    # in the place of {}\n", quoted(name))
+        format!("  shoal node update {labels}NODE    # in the place of {}\n", shell_quote(name))
     };
     let commands: String = source.nodes.iter().filter(lacks).map(command).collect();
     (!commands.is_empty()).then(|| format!("Nodes of the swarm have labels, which constraints may need:\n{commands}"))
@@ -55,7 +55,7 @@ pub(super) fn constraints(spec: &Value) -> Option<String> {
     let mut constraints = list(&spec["TaskTemplate"]["Placement"]["Constraints"]).iter().map(text);
     let bound = constraints.find(|constraint| constraint.trim_start().to_lowercase().starts_with("node.id"))?;
     let name = text(&spec["Name"]);
-    let bound = quoted(bound);
+    let bound = shell_quote(bound);
     Some(format!("Service {name} names a node of the swarm:\n  shoal service update --constraint-rm {bound} {name}\n"))
 }
 
@@ -66,22 +66,22 @@ pub(super) fn move_data(source: &Source, service: &Value, replicas: u64) -> Stri
         "Service {name} keeps data, so it has no replicas here yet. To move it:\n  \
          shoal service update -d --on-node-loss wait {name}    # for a database; say so in its stack file, too\n  \
          docker service scale -d {name}=0    # on a manager of the swarm\n{}",
-        copies(source, service, &format!("shoal service scale {name}={replicas}"))
+        copy_commands(source, service, &format!("shoal service scale {name}={replicas}"))
     )
 }
 
 /// Returns why a service is not imported with the others, and how to import it.
-pub(super) fn left_out(source: &Source, service: &Value, is_job: bool) -> String {
+pub(super) fn explain_skipped(source: &Source, service: &Value, is_job: bool) -> String {
     let name = text(&service["Spec"]["Name"]);
     let why =
         if is_job { "is a job, which would run again" } else { "is global and keeps data, and would start at once" };
-    let steps = copies(source, service, &format!("shoal import --from URL {name}"));
+    let steps = copy_commands(source, service, &format!("shoal import --from URL {name}"));
     format!("Service {name} {why}. To import it:\n{steps}")
 }
 
 /// Returns the commands that bring a service's data from the nodes on which it runs, or ran last, and then `start` it.
 /// Each waits until no container uses its volume. Pasting them starts nothing that lacks a part of its data.
-fn copies(source: &Source, service: &Value, start: &str) -> String {
+fn copy_commands(source: &Source, service: &Value, start: &str) -> String {
     let tasks = || source.tasks.iter().filter(|task| task["ServiceID"] == service["ID"]);
     let is_running = tasks().any(runs);
     let mut nodes: BTreeSet<&str> =
@@ -97,19 +97,21 @@ fn copies(source: &Source, service: &Value, start: &str) -> String {
         let driver = &mount["VolumeOptions"]["DriverConfig"];
         let has_options = driver["Options"].as_object().is_some_and(|options| !options.is_empty());
         if mount["Type"] == "bind" {
-            by_hand += &format!("  # copy {} to the nodes here, unless they share it\n", quoted(name));
+            by_hand += &format!("  # copy {} to the nodes here, unless they share it\n", shell_quote(name));
         } else if has_options || !matches!(text(&driver["Name"]), "" | "local") {
-            by_hand += &format!("  # the volume {} is on other storage, which the nodes here need\n", quoted(name));
+            by_hand +=
+                &format!("  # the volume {} is on other storage, which the nodes here need\n", shell_quote(name));
         } else if name.contains("{{") {
-            by_hand += &format!("  # bring each volume of the template {} with 'shoal volume restore'\n", quoted(name));
+            by_hand +=
+                &format!("  # bring each volume of the template {} with 'shoal volume restore'\n", shell_quote(name));
         } else {
-            let name = quoted(name);
+            let name = shell_quote(name);
             let pack = format!(
                 "docker ps -qf volume={name} | xargs -r docker wait >&2; \
                  tar -C \"$(docker volume inspect -f {{{{.Mountpoint}}}} {name})\" --numeric-owner -c ."
             );
             for node in &nodes {
-                let copy = format!("{} | shoal volume restore --node NODE {name}", remotely(node, &pack));
+                let copy = format!("{} | shoal volume restore --node NODE {name}", over_ssh(node, &pack));
                 commands.push(format!("  (set -o pipefail; {copy})"));
             }
         }
@@ -132,18 +134,18 @@ fn host_of<'a>(source: &'a Source, task: &Value) -> Option<&'a str> {
 }
 
 /// Returns a command that runs another one on a machine.
-fn remotely(host: &str, command: &str) -> String {
-    format!("ssh {} {}", quoted(&format!("root@{host}")), quoted(command))
+fn over_ssh(host: &str, command: &str) -> String {
+    format!("ssh {} {}", shell_quote(&format!("root@{host}")), shell_quote(command))
 }
 
 /// Returns a flag for each label, each followed by a space.
 fn flags(flag: &str, labels: &Value) -> String {
     let labels = labels.as_object().into_iter().flatten();
-    labels.map(|(key, value)| format!("{flag} {} ", quoted(&format!("{key}={}", text(value))))).collect()
+    labels.map(|(key, value)| format!("{flag} {} ", shell_quote(&format!("{key}={}", text(value))))).collect()
 }
 
 /// Returns a text as one word of a shell. Nodes choose their own names, so no text of the swarm is trusted.
-fn quoted(word: &str) -> String {
+fn shell_quote(word: &str) -> String {
     let is_plain =
         !word.is_empty() && word.chars().all(|char| char.is_ascii_alphanumeric() || "_-./=:@,".contains(char));
     if is_plain { word.to_owned() } else { format!("'{}'", word.replace(['\n', '\r'], " ").replace('\'', r"'\''")) }

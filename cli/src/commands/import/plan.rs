@@ -83,7 +83,7 @@ impl Plan {
         let replicas = spec["Mode"]["Replicated"].is_object().then(|| spec["Mode"]["Replicated"]["Replicas"].as_u64());
         let replicas = replicas.map(|count| count.unwrap_or(1));
         let has_data = data_mounts(&spec).next().is_some();
-        // The first step of a move scales the service down, and the others are still to be told then.
+        // The first step of a move scales the service down, and the remaining steps must still be printed then.
         let before = service["PreviousSpec"]["Mode"]["Replicated"]["Replicas"].as_u64().unwrap_or(0);
         let moves_later = replicas.map(|count| if count == 0 { before } else { count });
         let moves_later = moves_later.filter(|count| has_data && *count > 0);
@@ -95,7 +95,7 @@ impl Plan {
         }
         let is_job = replicas.is_none() && !spec["Mode"]["Global"].is_object();
         if !is_named && (is_job || (replicas.is_none() && has_data)) {
-            return self.advice.push(manual_steps::left_out(source, service, is_job));
+            return self.advice.push(manual_steps::explain_skipped(source, service, is_job));
         }
         let lacking: Vec<&str> =
             files_of(&spec, "Secret").into_iter().filter(|secret| !existing.secrets.contains_key(*secret)).collect();

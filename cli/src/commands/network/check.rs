@@ -40,7 +40,7 @@ pub(crate) async fn run(client: &Client, args: CheckArgs) -> Result<(), CliError
         format => print(&inspect::render::<NodeReach>(&found, Some(format))?)?,
     }
     // The problems were printed; the exit status only reports that there are some.
-    if is_well(&nodes) { Ok(()) } else { Err(CliError::Failed(String::new())) }
+    if is_healthy(&nodes) { Ok(()) } else { Err(CliError::Failed(String::new())) }
 }
 
 fn key(task: &TaskReach) -> Task<'_> {
@@ -63,7 +63,7 @@ fn members<'a>(nodes: &'a [NodeReach], network: &'a str) -> impl Iterator<Item =
     nodes.iter().filter(move |node| node.tasks.iter().any(|task| task.network == network))
 }
 
-fn is_well(nodes: &[NodeReach]) -> bool {
+fn is_healthy(nodes: &[NodeReach]) -> bool {
     let reaches =
         |task: &Task<'_>| members(nodes, task.0).all(|node| found_by(node).get(task).is_some_and(Option::is_some));
     nodes.iter().all(|node| node.error.is_empty()) && tasks(nodes).iter().all(reaches)
@@ -123,12 +123,12 @@ mod tests {
             node("n2", &[(web.0, web.1, Some(0.5)), (db.0, db.1, Some(0.04))]),
             node("idle", &[]),
         ];
-        assert!(is_well(&well) && is_well(&[]));
+        assert!(is_healthy(&well) && is_healthy(&[]));
         let mut ill = well.to_vec();
         ill[0].tasks[1].milliseconds = None;
         ill[1].tasks.remove(0);
         ill[2].error = "the node is down".to_owned();
-        assert!(!is_well(&ill) && !is_well(&ill[..2]) && !is_well(&ill[1..]));
+        assert!(!is_healthy(&ill) && !is_healthy(&ill[..2]) && !is_healthy(&ill[1..]));
         snapshot::check("output/network-check.txt", &format!("{}{}{}", render(&well), render(&ill), render(&[])));
     }
 }

@@ -56,7 +56,7 @@ enum Block {
 }
 
 impl Block {
-    fn holds(self, address: IpAddr) -> bool {
+    fn contains(self, address: IpAddr) -> bool {
         match (self, address) {
             (Self::Ipv4(block), IpAddr::V4(address)) => block.holds(address),
             (Self::Ipv6(block), IpAddr::V6(address)) => block.holds(address),
@@ -127,7 +127,7 @@ fn ipam(subnets: &[Block], ranges: &[Subnet], gateways: &[IpAddr]) -> Result<Vec
         }
     }
     for gateway in gateways {
-        let place = subnets.iter().position(|subnet| subnet.holds(*gateway));
+        let place = subnets.iter().position(|subnet| subnet.contains(*gateway));
         let place = place.ok_or_else(|| format!("no matching subnet for gateway {gateway}"))?;
         let other = std::mem::replace(&mut config[place].gateway, gateway.to_string());
         if !other.is_empty() {

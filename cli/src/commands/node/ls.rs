@@ -53,14 +53,14 @@ const LISTING: Listing = Listing {
 pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
     let nodes: Vec<Node> = client.get(&format!("/nodes?{}", query(&args.list.filter))).await?;
     let info = if args.list.is_quiet() { Info::default() } else { client.get("/info").await? };
-    let troubles: Vec<String> = nodes.iter().filter_map(trouble).collect();
+    let troubles: Vec<String> = nodes.iter().filter_map(unknown_state_reason).collect();
     print(&render(nodes, &info, &args.list)?)?;
     troubles.iter().for_each(|trouble| eprintln!("{}", crate::table::printable(trouble)));
     Ok(())
 }
 
 /// Returns why the state of a node is not known, if the daemon says so: its version may be another one.
-fn trouble(node: &Node) -> Option<String> {
+fn unknown_state_reason(node: &Node) -> Option<String> {
     let is_told = node.status.state == NodeState::Unknown && !node.status.message.is_empty();
     let name = Some(&node.description.hostname).filter(|name| !name.is_empty()).unwrap_or(&node.id);
     is_told.then(|| format!("{name} {}", node.status.message))

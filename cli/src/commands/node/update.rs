@@ -14,11 +14,11 @@ use crate::flags::optional::set;
 use crate::flags::service::{change_labels, one_of};
 use crate::output::print;
 
-/// Time between two looks at the tasks of a drained node.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// Time after which the tasks are named whose successors are still being prepared. Machines without a registry know
+/// Interval for polling the tasks of a drained node.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout after which tasks with unprepared successors are reported. Machines without a registry know
 /// that after some 10 s.
-const LOOK_MAX: Duration = Duration::from_secs(30);
+const DRAIN_REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Flags of `node update`.
 #[derive(Debug, clap::Args)]
@@ -51,21 +51,21 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
     change_labels(&mut spec.labels, &args.label_rm, &args.label_add);
     node::write(client, &node).await?;
     if args.availability == Some(Availability::Drain) {
-        tell_who_stays(client, &node.id).await?;
+        report_remaining_tasks(client, &node.id).await?;
     }
     print(&format!("{}\n", args.node))
 }
 
-/// Waits until the tasks of a drained node were told to end, and says which of them go on and why.
-async fn tell_who_stays(client: &Client, node: &str) -> Result<(), CliError> {
+/// Waits until the tasks of a drained node are being stopped, and prints which of them keep running and why.
+async fn report_remaining_tasks(client: &Client, node: &str) -> Result<(), CliError> {
     let path = format!("/tasks?{}", query(&[Filter::new("node", node), Filter::new("desired-state", "running")]));
     let began = Instant::now();
     let staying = loop {
         let tasks: Vec<Task> = client.get(&path).await?;
-        if tasks.iter().all(|task| !task.status.err.is_empty()) || began.elapsed() >= LOOK_MAX {
+        if tasks.iter().all(|task| !task.status.err.is_empty()) || began.elapsed() >= DRAIN_REPORT_TIMEOUT {
             break tasks;
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     for task in staying {
         let service: Service = client.get(&format!("/services/{}", task.service_id)).await?;

@@ -4,7 +4,7 @@ use serde_json::json;
 use shoal_protocol::docker_api::{Node, Service};
 use shoal_protocol::spec::node_loss::NODE;
 
-use super::update::{Sent, read, send};
+use super::update::{UpdateRequest, read, send};
 use super::{WaitArgs, volume};
 use crate::client::{Client, escape};
 use crate::error::CliError;
@@ -46,7 +46,7 @@ pub(crate) async fn run(client: &Client, args: MoveArgs) -> Result<(), CliError>
     let mut spec = service.spec.clone();
     spec.labels.insert(NODE.to_owned(), node.id);
     spec.task_template.force_update = spec.task_template.force_update.wrapping_add(1);
-    let sent = Sent {
+    let sent = UpdateRequest {
         service: Service { spec, ..service },
         asked: Asked::Forward,
         auth: None,

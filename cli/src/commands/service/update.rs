@@ -105,7 +105,7 @@ pub(crate) struct UpdateArgs {
 
 /// Flags of `service rollback` and `restart`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct OneArgs {
+pub(crate) struct SingleServiceArgs {
     #[command(flatten)]
     wait: WaitArgs,
     /// Service name or ID
@@ -150,25 +150,25 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
         Asked::Beside if resolves && registry::has_new_image(client, &service.id).await? => Asked::Forward,
         asked => asked,
     };
-    let sent = Sent { service: Service { spec, ..service }, asked, auth, unpinned, resolves };
+    let sent = UpdateRequest { service: Service { spec, ..service }, asked, auth, unpinned, resolves };
     send(client, sent, &args.service, args.wait).await
 }
 
 /// Restores a service's previous spec and waits until the service has converged.
-pub(crate) async fn run_rollback(client: &Client, args: OneArgs) -> Result<(), CliError> {
+pub(crate) async fn run_rollback(client: &Client, args: SingleServiceArgs) -> Result<(), CliError> {
     let service = read(client, &args.service).await?;
-    let sent = Sent { service, asked: Asked::Back, auth: None, unpinned: None, resolves: false };
+    let sent = UpdateRequest { service, asked: Asked::Back, auth: None, unpinned: None, resolves: false };
     send(client, sent, &args.service, args.wait).await
 }
 
 /// Replaces all tasks of a service, as an update does, and waits until the service has converged.
-pub(crate) async fn run_restart(client: &Client, args: OneArgs) -> Result<(), CliError> {
+pub(crate) async fn run_restart(client: &Client, args: SingleServiceArgs) -> Result<(), CliError> {
     let mut service = read(client, &args.service).await?;
     let template = &mut service.spec.task_template;
     template.force_update = template.force_update.wrapping_add(1);
     send(
         client,
-        Sent { service, asked: Asked::Forward, auth: None, unpinned: None, resolves: false },
+        UpdateRequest { service, asked: Asked::Forward, auth: None, unpinned: None, resolves: false },
         &args.service,
         args.wait,
     )
@@ -180,7 +180,7 @@ pub(super) async fn read(client: &Client, name: &str) -> Result<Service, CliErro
 }
 
 /// The content of an update request.
-pub(super) struct Sent {
+pub(super) struct UpdateRequest {
     /// The service as it was read, with its new spec.
     pub(super) service: Service,
     pub(super) asked: Asked,
@@ -192,8 +192,8 @@ pub(super) struct Sent {
     pub(super) resolves: bool,
 }
 
-pub(super) async fn send(client: &Client, sent: Sent, name: &str, wait: WaitArgs) -> Result<(), CliError> {
-    let Sent { service, asked, auth, unpinned, resolves } = sent;
+pub(super) async fn send(client: &Client, sent: UpdateRequest, name: &str, wait: WaitArgs) -> Result<(), CliError> {
+    let UpdateRequest { service, asked, auth, unpinned, resolves } = sent;
     let id = &service.id;
     let query = match (asked, &auth) {
         (Asked::Back, _) => "&rollback=previous",

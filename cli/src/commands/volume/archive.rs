@@ -7,8 +7,8 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use shoal_protocol::units::human_size;
 
-use super::mv::arrive;
-use super::{holder, path};
+use super::mv::wait_for_transfers;
+use super::{owning_node, path};
 use crate::client::Client;
 use crate::error::CliError;
 
@@ -48,7 +48,7 @@ pub(crate) async fn back_up(client: &Client, args: BackupArgs) -> Result<(), Cli
             "an archive cannot be written to a terminal; redirect it to a file: shoal volume backup VOLUME > FILE";
         return Err(CliError::Failed(text.to_owned()));
     }
-    let node = holder(client, &args.volume, args.node.as_deref()).await?;
+    let node = owning_node(client, &args.volume, args.node.as_deref()).await?;
     let source = match args.live {
         true => args.volume.clone(),
         false => copy(client, &args.volume, &node).await?,
@@ -60,9 +60,9 @@ pub(crate) async fn back_up(client: &Client, args: BackupArgs) -> Result<(), Cli
     Ok(())
 }
 
-/// Has a node copy a volume, and returns the name of the copy. The node removes it once it was read.
+/// Asks a node to copy a volume, and returns the name of the copy. The node removes it once it was read.
 async fn copy(client: &Client, volume: &str, node: &str) -> Result<String, CliError> {
-    let copied = arrive(client, &path(volume, "/copy", node), &(), false).await?;
+    let copied = wait_for_transfers(client, &path(volume, "/copy", node), &(), false).await?;
     let copy = copied.into_values().next().map(|volume| volume.copy).filter(|copy| !copy.is_empty());
     copy.ok_or_else(|| CliError::Failed(format!("the daemon did not say where the copy of volume {volume} is")))
 }

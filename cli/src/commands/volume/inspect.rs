@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use shoal_protocol::docker_api::PlacedVolume;
 
-use super::{everywhere, find};
+use super::{find, list_on_all_nodes};
 use crate::client::Client;
 use crate::commands::for_each;
 use crate::error::CliError;
@@ -28,7 +28,7 @@ pub(crate) struct InspectArgs {
 /// The printed form of a volume, with the host name of its node.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Shown {
+struct InspectedVolume {
     node: String,
     #[serde(flatten)]
     volume: PlacedVolume,
@@ -36,16 +36,16 @@ struct Shown {
 
 /// Prints all fields of volumes. Volumes that are found are printed even if others are missing.
 pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliError> {
-    let mut nodes = everywhere(client, true).await?;
+    let mut nodes = list_on_all_nodes(client, true).await?;
     nodes.retain(|node| args.node.as_ref().is_none_or(|wanted| *wanted == node.hostname || *wanted == node.id));
     let mut found: Vec<Value> = Vec::new();
     let outcome = for_each(&args.volumes, async |name| {
         let (node, volume) = find(&nodes, name)?;
-        let shown = Shown { node: node.hostname.clone(), volume: volume.clone() };
+        let shown = InspectedVolume { node: node.hostname.clone(), volume: volume.clone() };
         found.push(serde_json::to_value(shown).map_err(|error| CliError::Failed(error.to_string()))?);
         Ok(())
     })
     .await;
-    print(&inspect::render::<Shown>(&found, args.format.as_deref())?)?;
+    print(&inspect::render::<InspectedVolume>(&found, args.format.as_deref())?)?;
     outcome
 }

@@ -5,7 +5,7 @@ use shoal_protocol::docker_api::NodeVolumes;
 use shoal_protocol::natural::sort_by_name;
 use shoal_protocol::units::human_size;
 
-use super::everywhere;
+use super::list_on_all_nodes;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::Filter;
@@ -58,7 +58,7 @@ const LISTING: Listing = Listing {
 /// Lists the volumes of all nodes.
 pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
     let is_quiet = args.quiet && args.format == TABLE;
-    print(&render(&everywhere(client, !is_quiet).await?, &args)?)
+    print(&render(&list_on_all_nodes(client, !is_quiet).await?, &args)?)
 }
 
 fn render(nodes: &[NodeVolumes], args: &LsArgs) -> Result<String, CliError> {
@@ -77,7 +77,7 @@ fn render(nodes: &[NodeVolumes], args: &LsArgs) -> Result<String, CliError> {
                 size: volume.size.map_or_else(|| "N/A".to_owned(), human_size),
                 users: volume.users.join(", "),
             };
-            if fits(&row, &args.filter)? {
+            if matches_filters(&row, &args.filter)? {
                 rows.push(row);
             }
         }
@@ -90,7 +90,7 @@ fn render(nodes: &[NodeVolumes], args: &LsArgs) -> Result<String, CliError> {
 }
 
 /// Returns whether a volume matches the filters. As with Docker, one value of each key has to match.
-fn fits(row: &Row, filters: &[Filter]) -> Result<bool, CliError> {
+fn matches_filters(row: &Row, filters: &[Filter]) -> Result<bool, CliError> {
     let is_met = |filter: &Filter| match (filter.key(), filter.value()) {
         ("name", value) => Ok(row.name.contains(value)),
         ("node", value) => Ok(row.node == value),

@@ -44,7 +44,7 @@ pub(crate) async fn run(client: &Client, args: MoveArgs) -> Result<(), CliError>
 /// Sends a request that moves volumes, and shows their progress until the move has ended. Returns false if there was
 /// nothing to move.
 pub(crate) async fn follow<B: Serialize>(client: &Client, path: &str, body: &B, quiet: bool) -> Result<bool, CliError> {
-    let volumes = arrive(client, path, body, quiet).await?;
+    let volumes = wait_for_transfers(client, path, body, quiet).await?;
     if !quiet {
         for (name, volume) in &volumes {
             eprintln!("{}", crate::table::printable(&volume.describe(name)));
@@ -54,12 +54,12 @@ pub(crate) async fn follow<B: Serialize>(client: &Client, path: &str, body: &B, 
 }
 
 /// Sends a request that moves or copies volumes, and shows their progress until all have arrived.
-pub(super) async fn arrive<B: Serialize>(
+pub(super) async fn wait_for_transfers<B: Serialize>(
     client: &Client,
     path: &str,
     body: &B,
     quiet: bool,
-) -> Result<BTreeMap<String, Arriving>, CliError> {
+) -> Result<BTreeMap<String, Transfer>, CliError> {
     let mut tracker =
         Tracker { rest: Vec::new(), volumes: BTreeMap::new(), failure: None, bars: MultiProgress::new(), quiet };
     let answered = client.post_to(path, body, &mut tracker).await;
@@ -80,7 +80,7 @@ pub(super) async fn arrive<B: Serialize>(
 struct Tracker {
     /// The beginning of a line that has not arrived completely.
     rest: Vec<u8>,
-    volumes: BTreeMap<String, Arriving>,
+    volumes: BTreeMap<String, Transfer>,
     /// The reason why the move failed, if it did.
     failure: Option<String>,
     bars: MultiProgress,
@@ -88,7 +88,7 @@ struct Tracker {
 }
 
 /// A volume that is being moved or copied.
-pub(super) struct Arriving {
+pub(super) struct Transfer {
     bar: ProgressBar,
     bytes: u64,
     began: Instant,
@@ -97,7 +97,7 @@ pub(super) struct Arriving {
     pub(super) copy: String,
 }
 
-impl Arriving {
+impl Transfer {
     fn describe(&self, name: &str) -> String {
         let arrived = self.arrived.unwrap_or_else(Instant::now);
         format!("{name}: {} in {:.1} s", human_size(self.bytes), (arrived - self.began).as_secs_f64())
@@ -117,7 +117,7 @@ impl Tracker {
             let bar = if quiet { ProgressBar::hidden() } else { bars.add(ProgressBar::new_spinner()) };
             bar.set_style(ProgressStyle::default_spinner());
             bar.enable_steady_tick(Duration::from_millis(100));
-            Arriving { bar, bytes: 0, began: Instant::now(), arrived: None, copy: String::new() }
+            Transfer { bar, bytes: 0, began: Instant::now(), arrived: None, copy: String::new() }
         });
         moving.bytes = progress.bytes;
         if progress.is_over() {

@@ -2,7 +2,7 @@
 
 use shoal_protocol::units::human_size;
 
-use super::{everywhere, path};
+use super::{list_on_all_nodes, path};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::print;
@@ -18,7 +18,7 @@ pub(crate) struct PruneArgs {
 
 /// Removes the volumes that no container uses, on all nodes.
 pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError> {
-    let nodes = everywhere(client, true).await?;
+    let nodes = list_on_all_nodes(client, true).await?;
     let all = nodes.iter().flat_map(|node| node.volumes.iter().map(move |volume| (node, volume)));
     let unused: Vec<_> = all.filter(|(_, volume)| volume.users.is_empty()).collect();
     if !args.force && !unused.is_empty() {

@@ -1,6 +1,6 @@
 //! `shoal volume rm`.
 
-use super::{holder, path};
+use super::{owning_node, path};
 use crate::client::Client;
 use crate::commands::for_each;
 use crate::error::CliError;
@@ -20,7 +20,7 @@ pub(crate) struct RmArgs {
 /// Removes volumes with their data.
 pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
     for_each(&args.volumes, async |name| {
-        let node = holder(client, name, args.node.as_deref()).await?;
+        let node = owning_node(client, name, args.node.as_deref()).await?;
         client.delete(&path(name, "", &node)).await?;
         print(&format!("{name}\n"))
     })

@@ -5,14 +5,14 @@ use shoal_protocol::docker_api::{NodeUsage, TaskUsage};
 use super::*;
 use crate::snapshot;
 use crate::top::keyboard::Key;
-use crate::top::snapshot::Look;
+use crate::top::snapshot::Snapshot;
 use crate::top::state::Next;
-use crate::top::state::tests::{NOW, happened, look, state};
+use crate::top::state::tests::{NOW, event, snapshot, state};
 use crate::usage::Usages;
 
 fn picture(state: &mut State, width: u16, height: u16, colours: bool) -> Terminal<TestBackend> {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
-    state.fit(height_of_list(Rect::new(0, 0, width, height), state));
+    state.set_height(height_of_list(Rect::new(0, 0, width, height), state));
     terminal.draw(|frame| draw(frame, state, Theme { colours })).unwrap();
     terminal
 }
@@ -31,10 +31,10 @@ fn text(terminal: &Terminal<TestBackend>) -> String {
 #[test]
 fn every_pane_is_drawn() {
     let mut state = state();
-    let later = Look { at: NOW + 1_000_000_000, ..look() };
-    state.take_look(later, NOW + 1_000_000_000);
-    state.take_event(happened(NOW - 4_000_000_000, "web"), NOW);
-    state.take_event(happened(NOW - 2_000_000_000, "db"), NOW);
+    let later = Snapshot { at: NOW + 1_000_000_000, ..snapshot() };
+    state.apply_snapshot(later, NOW + 1_000_000_000);
+    state.apply_event(event(NOW - 4_000_000_000, "web"), NOW);
+    state.apply_event(event(NOW - 2_000_000_000, "db"), NOW);
     let used = |time_ns, processor_ns| {
         let id = "task-1".to_owned();
         let memory_bytes = Some(5 << 20);
@@ -42,15 +42,15 @@ fn every_pane_is_drawn() {
             TaskUsage { id, service: "web".to_owned(), time_ns, processor_ns, memory_bytes, ..TaskUsage::default() };
         vec![NodeUsage { tasks: vec![task], ..NodeUsage::default() }]
     };
-    state.take_usages(Usages::default().next(used(1_000, 0)).next(used(2_000, 250)), NOW);
+    state.apply_usages(Usages::default().next(used(1_000, 0)).next(used(2_000, 250)), NOW);
     for (key, pane) in "123456".chars().zip(Pane::ALL) {
         state.press(Key::Char(key));
         let name = pane.name().to_lowercase();
         snapshot::check(&format!("top/{name}.txt"), &text(&picture(&mut state, 110, 26, true)));
     }
     "3o".chars().for_each(|key| assert_eq!(state.press(Key::Char(key)), Next::Show));
-    state.take_log("another", "not shown");
-    state.take_log("task-4", "ready to accept connections\n");
+    state.apply_log("another", "not shown");
+    state.apply_log("task-4", "ready to accept connections\n");
     snapshot::check("top/log.txt", &text(&picture(&mut state, 40, 5, true)));
     state.press(Key::Escape);
     state.press(Key::Char('6'));
@@ -65,13 +65,13 @@ fn a_small_window_shows_what_matters() {
     snapshot::check("top/small.txt", &text(&picture(&mut state, 40, 10, true)));
     state.press(Key::Char('/'));
     state.press(Key::Char('w'));
-    state.take_failure("cannot connect to the shoal daemon", NOW + 5_000_000_000);
+    state.apply_failure("cannot connect to the shoal daemon", NOW + 5_000_000_000);
     snapshot::check("top/silent.txt", &text(&picture(&mut state, 80, 12, true)));
 }
 
 #[test]
 fn no_window_is_too_small() {
-    let mut empty = State::new(Look::default(), NOW);
+    let mut empty = State::new(Snapshot::default(), NOW);
     let mut full = state();
     for state in [&mut empty, &mut full] {
         for key in ['1', '2', '3', '\n', '4', '5', '6', '?'] {

@@ -8,7 +8,7 @@ use crate::top::traffic::Traffic;
 pub(crate) const NOW: i128 = 1_795_398_768_500_000_000;
 
 /// A cluster of two nodes and two services. Some names contain control characters that would move the cursor.
-pub(crate) fn look() -> Look {
+pub(crate) fn snapshot() -> Snapshot {
     let node = |id: &str, hostname: &str, state: &str, leader: bool| {
         json!({"ID": id, "Spec": {"Role": "manager", "Availability": "active"}, "Description": {"Hostname": hostname,
             "Resources": {"NanoCPUs": 2_000_000_000u64, "MemoryBytes": 8_589_934_592u64},
@@ -32,7 +32,7 @@ pub(crate) fn look() -> Look {
         task("task-4", "db", 1, "node-1", "running", "running", ""),
         task("task-5", "db", 2, "node-2", "orphaned", "running", "the node is down"),
     ]);
-    Look {
+    Snapshot {
         at: NOW,
         status: serde_json::from_value(status).unwrap(),
         nodes: serde_json::from_value(json!([
@@ -65,8 +65,8 @@ fn traffic(accepted: f64) -> Traffic {
     Traffic([(("8080".to_owned(), "tcp".to_owned()), counters)].into())
 }
 
-pub(crate) fn happened(nanos: i128, name: &str) -> Happened {
-    Happened {
+pub(crate) fn event(nanos: i128, name: &str) -> ClusterEvent {
+    ClusterEvent {
         number: 0,
         nanos: u64::try_from(nanos).unwrap(),
         kind: "service".to_owned(),
@@ -79,8 +79,8 @@ pub(crate) fn happened(nanos: i128, name: &str) -> Happened {
 }
 
 pub(crate) fn state() -> State {
-    let mut state = State::new(look(), NOW);
-    state.fit(10);
+    let mut state = State::new(snapshot(), NOW);
+    state.set_height(10);
     state
 }
 
@@ -102,7 +102,7 @@ fn first_cells(state: &State) -> Vec<&str> {
 }
 
 fn chosen(state: &State) -> &str {
-    state.chosen().map_or("", |row| &row.id)
+    state.selected().map_or("", |row| &row.id)
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn a_filter_is_typed_kept_and_dropped() {
     press(&mut state, "3\u{1b}");
     assert_eq!(state.rows().len(), 4);
     press(&mut state, "/nothing has this");
-    assert_eq!((state.rows().len(), state.chosen()), (0, None));
+    assert_eq!((state.rows().len(), state.selected()), (0, None));
     press(&mut state, "\n\n\u{1b}");
     assert_eq!(state.rows().len(), 4);
     press(&mut state, &format!("/{}", "x".repeat(500)));
@@ -200,30 +200,30 @@ fn the_selection_stays_when_the_list_changes() {
     let mut state = state();
     press(&mut state, "3jjj");
     assert_eq!(chosen(&state), "task-2");
-    let mut fewer = look();
+    let mut fewer = snapshot();
     fewer.tasks.retain(|task| task.id != "task-4");
-    state.take_look(fewer, NOW);
+    state.apply_snapshot(fewer, NOW);
     assert_eq!(chosen(&state), "task-2");
-    let mut gone = look();
+    let mut gone = snapshot();
     gone.tasks.retain(|task| task.id != "task-2");
-    state.take_look(gone, NOW);
+    state.apply_snapshot(gone, NOW);
     assert_eq!(chosen(&state), "task-1", "the last one now");
-    state.take_look(Look::default(), NOW);
-    assert_eq!(state.chosen(), None);
+    state.apply_snapshot(Snapshot::default(), NOW);
+    assert_eq!(state.selected(), None);
     for key in [Key::Up, Key::Down, Key::PageDown, Key::End, Key::Enter, Key::Home, Key::Escape] {
         state.press(key);
     }
-    state.take_look(look(), NOW);
+    state.apply_snapshot(snapshot(), NOW);
     assert_eq!(chosen(&state), "task-4");
 }
 
 #[test]
 fn the_chosen_row_is_on_the_screen() {
-    let mut look = look();
+    let mut snapshot = snapshot();
     let tasks = (0..100).map(|slot| task(&format!("t{slot:03}"), "web", slot + 1, "node-1", "running", "running", ""));
-    look.tasks = serde_json::from_value(tasks.collect()).unwrap();
-    let mut state = State::new(look, NOW);
-    state.fit(10);
+    snapshot.tasks = serde_json::from_value(tasks.collect()).unwrap();
+    let mut state = State::new(snapshot, NOW);
+    state.set_height(10);
     press(&mut state, "3");
     for (key, index, first) in [
         (Key::Down, 1, 0),
@@ -244,36 +244,36 @@ fn the_chosen_row_is_on_the_screen() {
         assert_eq!(rows.len(), 10);
     }
     state.press(Key::End);
-    state.fit(3);
+    state.set_height(3);
     assert_eq!((state.visible().0.len(), state.visible().1), (3, 2));
-    state.fit(200);
+    state.set_height(200);
     assert_eq!((state.visible().0.len(), state.visible().1), (100, 99));
-    state.fit(0);
+    state.set_height(0);
     assert_eq!(state.visible().0.len(), 1);
 }
 
 #[test]
-fn rates_are_between_two_looks() {
+fn rates_are_computed_from_two_snapshots() {
     let mut state = state();
     press(&mut state, "5");
     let cells = |state: &State| state.rows()[0].cells.iter().map(|cell| cell.text.clone()).collect::<Vec<_>>();
     assert_eq!(cells(&state)[..6], ["8080/tcp", "web", "3", "", "", ""]);
-    let later = Look { at: NOW + 2_000_000_000, traffic: traffic(150.0), ..look() };
-    state.take_look(later, NOW + 2_000_000_000);
+    let later = Snapshot { at: NOW + 2_000_000_000, traffic: traffic(150.0), ..snapshot() };
+    state.apply_snapshot(later, NOW + 2_000_000_000);
     assert_eq!(cells(&state)[2..7], ["3", "25.0", "25kB", "0B", "150"]);
 }
 
 #[test]
-fn a_daemon_that_is_silent_is_said_to_be_until_it_answers() {
+fn an_unreachable_daemon_is_reported_until_it_answers() {
     let mut state = state();
-    assert_eq!(state.silence(), None);
-    state.take_failure("cannot connect\nmore", NOW + 3_000_000_000);
-    state.take_failure("still not", NOW + 12_000_000_000);
-    let said = state.silence().unwrap();
-    assert_eq!(said, "No answer for 12 seconds, trying again: still not");
+    assert_eq!(state.outage_message(), None);
+    state.apply_failure("cannot connect\nmore", NOW + 3_000_000_000);
+    state.apply_failure("still not", NOW + 12_000_000_000);
+    let message = state.outage_message().unwrap();
+    assert_eq!(message, "No answer for 12 seconds, trying again: still not");
     assert_eq!(state.rows().len(), 2, "what was known stays");
-    state.take_look(look(), NOW + 13_000_000_000);
-    assert_eq!(state.silence(), None);
+    state.apply_snapshot(snapshot(), NOW + 13_000_000_000);
+    assert_eq!(state.outage_message(), None);
 }
 
 #[test]
@@ -281,21 +281,21 @@ fn events_are_kept_in_order_and_bounded() {
     let mut state = state();
     press(&mut state, "6");
     for number in [1, 3, 2] {
-        state.take_event(happened(NOW + number, &number.to_string()), NOW);
+        state.apply_event(event(NOW + number, &number.to_string()), NOW);
     }
     let names = |state: &State| state.rows().iter().map(|row| row.cells[3].text.clone()).collect::<Vec<_>>();
     assert_eq!(names(&state), ["3", "2", "1"]);
-    assert_eq!(state.chosen().unwrap().cells[3].text, "3");
-    state.take_event(happened(NOW + 9, "9"), NOW);
-    assert_eq!(state.chosen().unwrap().cells[3].text, "9", "the newest is followed");
+    assert_eq!(state.selected().unwrap().cells[3].text, "3");
+    state.apply_event(event(NOW + 9, "9"), NOW);
+    assert_eq!(state.selected().unwrap().cells[3].text, "9", "the newest is followed");
     state.press(Key::Down);
-    state.take_event(happened(NOW + 10, "10"), NOW);
-    assert_eq!(state.chosen().unwrap().cells[3].text, "3", "any other one is kept");
+    state.apply_event(event(NOW + 10, "10"), NOW);
+    assert_eq!(state.selected().unwrap().cells[3].text, "3", "any other one is kept");
     press(&mut state, "\n");
     let Some(Overlay::Details(lines)) = state.overlay() else { panic!("no details") };
     assert!(lines.contains(&("replicas.new".to_owned(), "3".to_owned())), "{lines:?}");
     for number in (0..).take(EVENTS_MAX) {
-        state.take_event(happened(NOW + 100 + number, "x"), NOW);
+        state.apply_event(event(NOW + 100 + number, "x"), NOW);
     }
     assert_eq!(state.rows().len(), EVENTS_MAX);
 }
@@ -304,9 +304,9 @@ fn events_are_kept_in_order_and_bounded() {
 fn two_events_that_look_alike_can_both_be_chosen() {
     let mut state = state();
     press(&mut state, "6");
-    state.take_event(happened(NOW, "x"), NOW);
-    state.take_event(happened(NOW, "x"), NOW);
-    state.take_event(happened(NOW, "x"), NOW);
+    state.apply_event(event(NOW, "x"), NOW);
+    state.apply_event(event(NOW, "x"), NOW);
+    state.apply_event(event(NOW, "x"), NOW);
     press(&mut state, "jj");
     assert_eq!(state.visible().1, 2);
 }
@@ -336,7 +336,7 @@ fn nothing_that_users_name_reaches_the_terminal_as_a_command() {
 }
 
 #[test]
-fn columns_give_way_where_room_is_short() {
+fn columns_shrink_or_vanish_on_narrow_screens() {
     let cells = |texts: [&str; 9]| Row {
         id: String::new(),
         cells: texts.map(|text| crate::top::rows::Cell { text: text.to_owned(), tone: Tone::Plain }).into(),

@@ -74,7 +74,7 @@ impl Args {
 fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
     if let Some(filter) = &args.log {
-        trace::tell(filter)?;
+        trace::enable(filter)?;
     }
     let started = Instant::now();
     let is_wanted = |seed: &u64| match args.seconds {

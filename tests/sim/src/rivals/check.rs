@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use shoal_control::store::Store;
 use shoal_protocol::{ServiceId, Time};
 
-use super::{Clients, LISTS, Op, Outcome, Said, Sim, What, log_of};
+use super::{Clients, LISTS, Op, Operation, Outcome, Reply, Sim, log_of};
 
 /// Adds a violation to the outcome for each answer that the final state contradicts.
 pub(super) fn check(sim: &Sim, clients: &Clients, outcome: &mut Outcome) {
     let Some(control) = sim.hosts().iter().find_map(|host| host.control()) else { return };
     for op in clients.ops.values() {
         let answer = match &op.answered {
-            Some((_, Said::Done)) => 0,
-            Some((_, Said::Denied(_))) => 1,
-            Some((_, Said::Refused)) => 2,
-            Some((_, Said::Unsure)) | None => 3,
+            Some((_, Reply::Done)) => 0,
+            Some((_, Reply::Denied(_))) => 1,
+            Some((_, Reply::Refused)) => 2,
+            Some((_, Reply::Unsure)) | None => 3,
         };
         outcome.answers[answer] += 1;
     }
@@ -40,13 +40,13 @@ impl Check<'_> {
     fn answer(&mut self, what: &str, op: &Op, is_there: bool) {
         let asked = op.asked.0;
         match &op.answered {
-            Some((at, Said::Done)) if !is_there => {
+            Some((at, Reply::Done)) if !is_there => {
                 self.violation("lost", format!("{what}, asked {asked}, acknowledged {}", at.0));
             }
-            Some((at, Said::Denied(why))) if is_there => {
+            Some((at, Reply::Denied(why))) if is_there => {
                 self.violation("denied but done", format!("{what}, asked {asked}, denied {}: {why}", at.0));
             }
-            Some((at, Said::Refused)) if is_there => {
+            Some((at, Reply::Refused)) if is_there => {
                 self.violation("refused but done", format!("{what}, asked {asked}, refused {}", at.0));
             }
             Some(_) | None => {}
@@ -66,13 +66,13 @@ impl Check<'_> {
         }
         let mut done: Vec<(usize, Time, Time, &str)> = Vec::new();
         for op in self.clients.ops.values() {
-            let What::Append { list: other, tag } = &op.what else { continue };
+            let Operation::Append { list: other, tag } = &op.what else { continue };
             if *other != list {
                 continue;
             }
             let place = places.get(tag.as_str());
             self.answer(&format!("{tag} of list {}", list.0), op, place.is_some());
-            if let (Some((at, Said::Done)), Some(&place)) = (&op.answered, place) {
+            if let (Some((at, Reply::Done)), Some(&place)) = (&op.answered, place) {
                 done.push((place, op.asked, *at, tag));
             }
         }
@@ -101,20 +101,20 @@ impl Check<'_> {
     fn services(&mut self) {
         let mut removals: BTreeMap<ServiceId, Vec<&Op>> = BTreeMap::new();
         for op in self.clients.ops.values() {
-            if let What::Remove { id } = op.what {
+            if let Operation::Remove { id } = op.what {
                 removals.entry(id).or_default().push(op);
             }
         }
         for op in self.clients.ops.values() {
-            let What::Create { id } = op.what else { continue };
+            let Operation::Create { id } = op.what else { continue };
             let is_there = self.store.service(id).is_some();
             let tried = removals.get(&id).map(Vec::as_slice).unwrap_or_default();
-            let is_certain = |op: &&Op| matches!(op.answered, Some((_, Said::Refused | Said::Denied(_))));
+            let is_certain = |op: &&Op| matches!(op.answered, Some((_, Reply::Refused | Reply::Denied(_))));
             let may_be_gone = !tried.iter().all(is_certain);
             if is_there || !may_be_gone {
                 self.answer(&format!("service {id}"), op, is_there);
             }
-            if is_there && tried.iter().any(|op| matches!(op.answered, Some((_, Said::Done)))) {
+            if is_there && tried.iter().any(|op| matches!(op.answered, Some((_, Reply::Done)))) {
                 self.violation("back", format!("service {id} was removed"));
             }
         }

@@ -25,7 +25,7 @@ fn create(id: u128, replicas: u64) -> Write {
     sim::create(id, &format!("s{id}"), replicas, 0)
 }
 
-fn ask(sim: &mut Sim, at: usize, write: Write) -> Result<u64, WriteError> {
+fn submit(sim: &mut Sim, at: usize, write: Write) -> Result<u64, WriteError> {
     let request = sim.request(at, write);
     assert!(sim.run_until(Duration::from_secs(30), |sim| sim.answer(request).is_some()), "no answer");
     sim.answer(request).expect("just seen").as_ref().map(|written| written.index).map_err(Clone::clone)
@@ -73,7 +73,7 @@ fn five_managers_outlive_the_loss_of_three_one_after_the_other() {
         for (lost, id) in [(0, 1), (1, 2), (2, 3)] {
             sim.crash(lost, true);
             sim.run_for(Duration::from_secs(60));
-            assert!(ask(&mut sim, 4, create(id, 1)).is_ok(), "seed {seed}: after the loss of {} managers", lost + 1);
+            assert!(submit(&mut sim, 4, create(id, 1)).is_ok(), "seed {seed}: after the loss of {} managers", lost + 1);
         }
         (0..3).for_each(|at| sim.start(at));
         settle(&mut sim, &(1..4).map(|id| (ServiceId(id), 1)).collect());
@@ -86,7 +86,7 @@ fn five_managers_outlive_the_loss_of_three_one_after_the_other() {
 fn a_recovered_cluster_keeps_its_tasks_and_takes_in_who_comes_back() {
     for seed in 0..10 {
         let mut sim = Sim::new(Options::new(seed, 5));
-        ask(&mut sim, 0, create(1, 5)).expect("created");
+        submit(&mut sim, 0, create(1, 5)).expect("created");
         settle(&mut sim, &BTreeMap::from([(ServiceId(1), 5)]));
         assert!(matches!(sim.recover(0), Err(WriteError::Precondition(_))), "nothing is lost");
 
@@ -94,16 +94,16 @@ fn a_recovered_cluster_keeps_its_tasks_and_takes_in_who_comes_back() {
         assert!(before.len() >= 2);
 
         sim.cut(0);
-        ask(&mut sim, 1, create(2, 1)).expect("acknowledged by the other two");
+        submit(&mut sim, 1, create(2, 1)).expect("acknowledged by the other two");
         sim.crash(1, true);
         sim.crash(2, true);
         sim.heal(0);
         sim.run_for(Duration::from_secs(6));
-        ask(&mut sim, 0, create(3, 1)).expect_err("two of three voters are gone");
+        submit(&mut sim, 0, create(3, 1)).expect_err("two of three voters are gone");
 
         sim.recover(0).expect("the others are gone");
         let asked = sim.now().time;
-        ask(&mut sim, 0, create(4, 2)).expect("it goes on alone");
+        submit(&mut sim, 0, create(4, 2)).expect("it goes on alone");
         assert!(
             sim.now().time.since(asked) <= Duration::from_secs(5),
             "seed {seed}: {:?}",
@@ -124,7 +124,7 @@ fn a_recovered_cluster_keeps_its_tasks_and_takes_in_who_comes_back() {
         assert!(troubles(&sim, 1).contains("service s2"), "seed {seed}: {}", troubles(&sim, 1));
         assert!(!troubles(&sim, 1).contains("s1"), "seed {seed}: {}", troubles(&sim, 1));
         assert!(!troubles(&sim, 0).contains("recovered"), "{}", troubles(&sim, 0));
-        ask(&mut sim, 2, create(5, 1)).expect("all is as it was");
+        submit(&mut sim, 2, create(5, 1)).expect("all is as it was");
     }
 }
 
@@ -133,11 +133,11 @@ fn a_recovered_cluster_keeps_its_tasks_and_takes_in_who_comes_back() {
 fn writes_that_an_earlier_recovery_lost_stay_listed() {
     for seed in 0..5 {
         let mut sim = Sim::new(Options::new(seed, 3));
-        ask(&mut sim, 0, create(1, 0)).expect("created");
+        submit(&mut sim, 0, create(1, 0)).expect("created");
         for lost in [2, 3] {
             sim.run_for(Duration::from_secs(5));
             sim.cut(0);
-            ask(&mut sim, 1, create(lost, 0)).expect("acknowledged by the other two");
+            submit(&mut sim, 1, create(lost, 0)).expect("acknowledged by the other two");
             (1..3).for_each(|at| sim.crash(at, false));
             sim.heal(0);
             sim.run_for(Duration::from_secs(6));
@@ -157,9 +157,9 @@ fn writes_that_an_earlier_recovery_lost_stay_listed() {
 fn a_restarted_manager_recovers_no_healthy_cluster() {
     for seed in 0..10 {
         let mut sim = Sim::new(Options::new(seed, 3));
-        ask(&mut sim, 0, create(1, 3)).expect("created");
+        submit(&mut sim, 0, create(1, 3)).expect("created");
         sim.crash(2, false);
-        ask(&mut sim, 0, create(2, 1)).expect("the others go on");
+        submit(&mut sim, 0, create(2, 1)).expect("the others go on");
         sim.start(2);
         sim.run_for(Duration::from_millis(seed * 100));
         let refused = sim.recover(2).expect_err("it would lose the second service").to_string();
@@ -173,7 +173,7 @@ fn a_restarted_manager_recovers_no_healthy_cluster() {
 fn of_two_recovered_halves_the_later_one_wins() {
     for seed in 0..10 {
         let mut sim = managers(seed, 4, 6);
-        ask(&mut sim, 0, create(1, 3)).expect("created");
+        submit(&mut sim, 0, create(1, 3)).expect("created");
         settle(&mut sim, &BTreeMap::from([(ServiceId(1), 3)]));
         let one = [0, 1, 4];
         let other = [2, 3, 5];
@@ -203,10 +203,10 @@ fn of_two_recovered_halves_the_later_one_wins() {
         let second = left(other);
         sim.run_for(Duration::from_secs(10));
         sim.recover(first).expect("no majority");
-        ask(&mut sim, first, create(2, 1)).expect("written by the first");
+        submit(&mut sim, first, create(2, 1)).expect("written by the first");
         sim.run_for(Duration::from_secs(2));
         sim.recover(second).expect("no majority");
-        ask(&mut sim, second, create(3, 1)).expect("written by the second");
+        submit(&mut sim, second, create(3, 1)).expect("written by the second");
         sim.run_for(Duration::from_secs(10));
         sim.unmute();
         dead.iter().for_each(|at| sim.start(*at));
@@ -241,13 +241,13 @@ fn restart(sim: &mut Sim, at: usize, down_ms: u64) {
 fn a_majority_that_lives_keeps_its_state_and_takes_the_recovered_side_back() {
     for seed in 0..10 {
         let mut sim = managers(seed, 3, 5);
-        ask(&mut sim, 0, create(1, 5)).expect("created");
+        submit(&mut sim, 0, create(1, 5)).expect("created");
         settle(&mut sim, &BTreeMap::from([(ServiceId(1), 5)]));
         part(&mut sim, &[0, 3]);
-        ask(&mut sim, 1, create(2, 1)).expect("acknowledged by the majority");
+        submit(&mut sim, 1, create(2, 1)).expect("acknowledged by the majority");
         sim.recover(0).expect("it does not hear the others");
-        ask(&mut sim, 0, create(3, 1)).expect("it goes on alone");
-        ask(&mut sim, 2, create(4, 1)).expect("acknowledged by the majority");
+        submit(&mut sim, 0, create(3, 1)).expect("it goes on alone");
+        submit(&mut sim, 2, create(4, 1)).expect("acknowledged by the majority");
         let before = running(&sim);
         sim.run_for(Duration::from_secs(seed));
         sim.unmute();
@@ -268,7 +268,7 @@ fn a_majority_that_lives_keeps_its_state_and_takes_the_recovered_side_back() {
             "seed {seed}: {told}"
         );
         assert!((1..3).all(|at| !troubles(&sim, at).contains("recovered")), "seed {seed}: {}", troubles(&sim, 1));
-        ask(&mut sim, 0, create(5, 1)).expect("all is as it was");
+        submit(&mut sim, 0, create(5, 1)).expect("all is as it was");
     }
 }
 
@@ -279,17 +279,17 @@ fn a_majority_goes_on_although_each_of_its_daemons_restarts() {
     for seed in 0..10 {
         let count = [3, 5][seed as usize % 2];
         let mut sim = managers(seed, count, count + 1);
-        ask(&mut sim, 1, create(1, 1)).expect("created");
+        submit(&mut sim, 1, create(1, 1)).expect("created");
         part(&mut sim, &[0]);
         for at in 1..count {
             if at == 1 + seed as usize % 2 {
                 sim.recover(0).expect("it does not hear the others");
-                ask(&mut sim, 0, create(2, 1)).expect("it goes on alone");
+                submit(&mut sim, 0, create(2, 1)).expect("it goes on alone");
             }
             restart(&mut sim, at, 500);
             sim.run_for(Duration::from_secs(8));
         }
-        ask(&mut sim, 1, create(3, 1)).expect("acknowledged by the majority");
+        submit(&mut sim, 1, create(3, 1)).expect("acknowledged by the majority");
         // The last one starts when the recovered manager is back.
         sim.crash(1, false);
         sim.unmute();
@@ -304,13 +304,13 @@ fn a_majority_goes_on_although_each_of_its_daemons_restarts() {
 fn a_majority_that_comes_back_from_the_dead_follows_the_recovered_manager() {
     for seed in 0..10 {
         let mut sim = managers(seed, 5, 6);
-        ask(&mut sim, 1, create(1, 1)).expect("created");
+        submit(&mut sim, 1, create(1, 1)).expect("created");
         part(&mut sim, &[0]);
-        ask(&mut sim, 1, create(2, 1)).expect("acknowledged by the others");
+        submit(&mut sim, 1, create(2, 1)).expect("acknowledged by the others");
         (1..5).for_each(|at| sim.crash(at, true));
         sim.recover(0).expect("the others are gone");
         sim.unmute();
-        ask(&mut sim, 0, create(3, 1)).expect("it goes on alone");
+        submit(&mut sim, 0, create(3, 1)).expect("it goes on alone");
         sim.run_for(Duration::from_secs(30));
         // They may find each other before they find the recovered one.
         if seed.is_multiple_of(2) {
@@ -368,13 +368,13 @@ fn no_recovery_takes_a_write_from_a_majority_that_lives() {
                         let at = away[0];
                         if sim.recover(at).is_ok() {
                             recovered += 1;
-                            let _ = ask(&mut sim, at, create(next, replicas));
+                            let _ = submit(&mut sim, at, create(next, replicas));
                             next += 1;
                         }
                     }
                     _ => {}
                 }
-                if ask(&mut sim, living[random.random_range(0..living.len())], create(next, replicas)).is_ok() {
+                if submit(&mut sim, living[random.random_range(0..living.len())], create(next, replicas)).is_ok() {
                     acknowledged.insert(ServiceId(next));
                 }
                 next += 1;
@@ -412,7 +412,7 @@ fn recoveries_by_any_node_end_in_one_state() {
     for seed in 0..60 {
         let mut random = StdRng::seed_from_u64(seed);
         let mut sim = Sim::new(Options::new(seed, 4 + (seed % 4) as usize));
-        ask(&mut sim, 0, create(1, 2)).expect("created");
+        submit(&mut sim, 0, create(1, 2)).expect("created");
         let mut acknowledged = BTreeSet::new();
         let mut next = 2;
         for _ in 0..3 {
@@ -439,7 +439,7 @@ fn recoveries_by_any_node_end_in_one_state() {
                 if sim.hosts()[at].is_running() && random.random() && sim.recover(at).is_ok() {
                     acknowledged.clear();
                     sim.run_for(Duration::from_millis(random.random_range(0..2_000)));
-                    if ask(&mut sim, at, create(next, 1)).is_ok() {
+                    if submit(&mut sim, at, create(next, 1)).is_ok() {
                         acknowledged.insert(ServiceId(next));
                     }
                     next += 1;
@@ -477,10 +477,10 @@ fn without_a_witness(seed: u64, faults: Faults) -> Sim {
     sim.crash(2, false);
     let copy = sim.copy_disk(2);
     sim.start(2);
-    ask(&mut sim, 2, create(1, 1)).expect("all are there");
+    submit(&mut sim, 2, create(1, 1)).expect("all are there");
     sim.run_for(Duration::from_secs(5));
     sim.crash(1, false);
-    ask(&mut sim, 0, create(2, 1)).expect("two of three store it");
+    submit(&mut sim, 0, create(2, 1)).expect("two of three store it");
     sim.crash(2, false);
     sim.put_back(2, copy);
     sim.crash(0, false);
@@ -494,7 +494,7 @@ fn without_a_witness(seed: u64, faults: Faults) -> Sim {
 fn a_manager_with_an_earlier_copy_of_its_disk_is_no_witness() {
     for seed in 0..10 {
         let mut sim = without_a_witness(seed, Faults::default());
-        ask(&mut sim, 1, create(3, 1)).expect_err("nobody here knows of an acknowledged write");
+        submit(&mut sim, 1, create(3, 1)).expect_err("nobody here knows of an acknowledged write");
         assert!(troubles(&sim, 2).contains("earlier copy"), "seed {seed}: {}", troubles(&sim, 2));
         sim.start(0);
         let all_know = |sim: &Sim| (0..3).all(|at| knows(sim, at, 2));
@@ -503,7 +503,7 @@ fn a_manager_with_an_earlier_copy_of_its_disk_is_no_witness() {
         assert!(sim.run_until(Duration::from_secs(60), |sim| troubles(sim, 2).is_empty()), "{}", troubles(&sim, 2));
         sim.run_for(Duration::from_secs(5));
         sim.crash(0, false);
-        ask(&mut sim, 1, create(4, 1)).expect("two of three are there");
+        submit(&mut sim, 1, create(4, 1)).expect("two of three are there");
         assert!(sim.violations().is_empty(), "{:?}", sim.violations());
     }
 }
@@ -512,7 +512,7 @@ fn a_manager_with_an_earlier_copy_of_its_disk_is_no_witness() {
 fn without_doubt_in_its_disk_a_manager_helps_to_lose_a_write() {
     let lost = (0..10).filter(|seed| {
         let mut sim = without_a_witness(*seed, Faults { no_doubt: true, ..Faults::default() });
-        ask(&mut sim, 1, create(3, 1)).is_ok() && !knows(&sim, 1, 2)
+        submit(&mut sim, 1, create(3, 1)).is_ok() && !knows(&sim, 1, 2)
     });
     assert!(lost.count() > 0, "the simulator does not notice it");
 }
@@ -526,13 +526,13 @@ fn a_manager_with_an_earlier_copy_of_its_disk_acknowledges_nothing_false() {
         sim.start(2);
         sim.run_for(Duration::from_secs(5));
         for id in 1..=3 {
-            ask(&mut sim, 2, create(id, 1)).expect("all are there");
+            submit(&mut sim, 2, create(id, 1)).expect("all are there");
         }
         sim.crash(2, false);
         sim.put_back(2, copy);
         sim.start(2);
         for id in 11..=15 {
-            ask(&mut sim, 2, create(id, 1)).expect("the other two vote");
+            submit(&mut sim, 2, create(id, 1)).expect("the other two vote");
             assert!(sim.run_until(Duration::from_secs(5), |sim| knows(sim, 0, id)), "seed {seed}: {id} does not exist");
         }
     }
@@ -544,14 +544,14 @@ fn a_manager_with_an_earlier_copy_of_its_disk_acknowledges_nothing_false() {
 fn a_removed_service_stays_away_although_an_earlier_copy_of_a_disk_has_it() {
     for seed in 0..6 {
         let mut sim = managers(seed, 3, 4);
-        ask(&mut sim, 0, create(1, 2)).expect("all are there");
+        submit(&mut sim, 0, create(1, 2)).expect("all are there");
         settle(&mut sim, &BTreeMap::from([(ServiceId(1), 2)]));
         let at = [2, 3][seed as usize % 2];
         sim.crash(at, false);
         let copy = sim.copy_disk(at);
         sim.start(at);
         sim.run_for(Duration::from_secs(5));
-        ask(&mut sim, 0, Write::RemoveService { id: ServiceId(1) }).expect("all are there");
+        submit(&mut sim, 0, Write::RemoveService { id: ServiceId(1) }).expect("all are there");
         let has_trace = |sim: &Sim, at: usize| {
             let store = sim.hosts()[at].control().map(|control| control.store());
             store.is_some_and(|store| store.keys().any(|key| matches!(key, Key::Service(_) | Key::Slot(..))))
@@ -569,7 +569,7 @@ fn a_removed_service_stays_away_although_an_earlier_copy_of_a_disk_has_it() {
         }
         assert!(!knows(&sim, at, 1), "seed {seed}: it still has the service");
         settle(&mut sim, &BTreeMap::new());
-        ask(&mut sim, 0, create(2, 1)).expect("all are there");
+        submit(&mut sim, 0, create(2, 1)).expect("all are there");
         settle(&mut sim, &BTreeMap::from([(ServiceId(2), 1)]));
     }
 }

@@ -22,7 +22,7 @@ fn create(id: u128, name: &str, port: u16) -> Write {
     sim::create(id, name, 1, port)
 }
 
-fn ask(sim: &mut Sim, at: usize, write: Write) -> Result<u64, WriteError> {
+fn submit(sim: &mut Sim, at: usize, write: Write) -> Result<u64, WriteError> {
     let request = sim.request(at, write);
     assert!(sim.run_until(Duration::from_secs(30), |sim| sim.answer(request).is_some()), "no answer");
     sim.answer(request).expect("just seen").as_ref().map(|written| written.index).map_err(Clone::clone)
@@ -42,12 +42,12 @@ fn a_removal_that_was_given_up_stays_undone() {
     for seed in 0..5 {
         let mut sim = Sim::new(Options::new(seed, 3));
         let web = ServiceId(7);
-        ask(&mut sim, 0, create(7, "web", 0)).expect("created");
+        submit(&mut sim, 0, create(7, "web", 0)).expect("created");
         let wanted = BTreeMap::from([(web, 1)]);
         settle(&mut sim, &wanted);
         let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
         sim.cut(holder);
-        let refusal = ask(&mut sim, holder, Write::RemoveService { id: web }).expect_err("there is no quorum");
+        let refusal = submit(&mut sim, holder, Write::RemoveService { id: web }).expect_err("there is no quorum");
         assert!(refusal.to_string().contains("may still take effect"), "{refusal}");
         sim.heal(holder);
         settle(&mut sim, &wanted);
@@ -72,7 +72,8 @@ fn a_removal_of_a_node_that_was_given_up_stays_undone() {
     let worker = sim.hosts()[3].id;
     let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
     sim.cut(holder);
-    let refusal = ask(&mut sim, holder, Write::RemoveNode { id: worker, force: true }).expect_err("there is no quorum");
+    let refusal =
+        submit(&mut sim, holder, Write::RemoveNode { id: worker, force: true }).expect_err("there is no quorum");
     assert!(refusal.to_string().contains("may still take effect"), "{refusal}");
     sim.heal(holder);
     sim.run_for(Duration::from_secs(600));
@@ -92,9 +93,9 @@ fn a_name_and_a_port_belong_to_one_service_after_a_power_loss() {
         sim.run_for(Duration::from_secs(120)); // enough time for the leases to return to their usual holders
         let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
         sim.cut(holder);
-        ask(&mut sim, holder, create(7, "web", 8080)).expect_err("there is no quorum");
+        submit(&mut sim, holder, create(7, "web", 8080)).expect_err("there is no quorum");
         let other = (0..3).find(|at| *at != holder).expect("three");
-        ask(&mut sim, other, create(8, "web", 8080)).expect("created by the others");
+        submit(&mut sim, other, create(8, "web", 8080)).expect("created by the others");
         sim.heal(holder);
         settle(&mut sim, &BTreeMap::from([(ServiceId(8), 1)]));
         (0..3).for_each(|at| sim.crash(at, true));
@@ -122,7 +123,7 @@ fn a_name_and_a_port_belong_to_one_service_after_a_power_loss() {
 #[test]
 fn two_clients_cannot_both_win() {
     let mut sim = Sim::new(Options::new(1, 3));
-    let version = ask(&mut sim, 0, create(7, "web", 0)).expect("created");
+    let version = submit(&mut sim, 0, create(7, "web", 0)).expect("created");
     let update = Write::UpdateService {
         id: ServiceId(7),
         version,
@@ -130,8 +131,8 @@ fn two_clients_cannot_both_win() {
         rollback: false,
         credentials: CredentialsChange::Keep,
     };
-    let first = ask(&mut sim, 0, update.clone());
-    let second = ask(&mut sim, 1, update);
+    let first = submit(&mut sim, 0, update.clone());
+    let second = submit(&mut sim, 1, update);
     assert!(first.is_ok() && second.is_err(), "both have won with one version: {first:?} {second:?}");
 }
 
@@ -145,9 +146,9 @@ fn a_cluster_survives_the_removal_of_its_voter() {
     };
     let voter = (0..2).find(is_voter).expect("there is one");
     let id = sim.hosts()[voter].id;
-    let removed = ask(&mut sim, 1 - voter, Write::RemoveNode { id, force: true });
+    let removed = submit(&mut sim, 1 - voter, Write::RemoveNode { id, force: true });
     sim.run_for(Duration::from_secs(120));
-    let created = ask(&mut sim, 1 - voter, create(7, "web", 0));
+    let created = submit(&mut sim, 1 - voter, create(7, "web", 0));
     assert!(created.is_ok(), "the removal was {removed:?}, and now: {created:?}");
 }
 
@@ -198,7 +199,7 @@ fn tasks_on_the_side_of_the_quorum_are_not_restarted() {
         let mut sim = Sim::new(Options::new(seed, 4));
         let web = ServiceId(7);
         let write = Write::CreateService { id: web, spec: spec("web", 8, 0), credentials: None };
-        ask(&mut sim, 0, write).expect("created");
+        submit(&mut sim, 0, write).expect("created");
         let wanted = BTreeMap::from([(web, 8)]);
         settle(&mut sim, &wanted);
         let away = holder_of(&sim, LeaseId::of_service(web)).expect("a manager schedules");
@@ -226,9 +227,9 @@ fn a_cluster_survives_the_removal_of_a_live_manager_while_another_is_dead() {
     sim.crash(2, true);
     sim.run_for(Duration::from_secs(10));
     let id = sim.hosts()[1].id;
-    let removed = ask(&mut sim, 0, Write::RemoveNode { id, force: true });
+    let removed = submit(&mut sim, 0, Write::RemoveNode { id, force: true });
     sim.run_for(Duration::from_secs(60));
-    let created = ask(&mut sim, 0, create(7, "web", 0));
+    let created = submit(&mut sim, 0, create(7, "web", 0));
     assert!(created.is_ok(), "the removal was {removed:?}, and now: {created:?}");
 }
 
@@ -250,7 +251,7 @@ fn an_index_means_one_content() {
                 .all(|host| host.control().is_some_and(|control| control.leases().voters().members.len() == 5))
         };
         assert!(sim.run_until(Duration::from_secs(60), five_vote));
-        let version = ask(&mut sim, 0, create(7, "web", 0)).expect("created");
+        let version = submit(&mut sim, 0, create(7, "web", 0)).expect("created");
         settle(&mut sim, &BTreeMap::from([(ServiceId(7), 1)]));
         sim.run_for(Duration::from_secs(5));
         let update = |version: u64, replicas: u64| Write::UpdateService {
@@ -269,19 +270,19 @@ fn an_index_means_one_content() {
                 sim.mute(away, at);
             }
         }
-        ask(&mut sim, holder, update(version, 2)).expect_err("there is no quorum");
+        submit(&mut sim, holder, update(version, 2)).expect_err("there is no quorum");
         let read = |sim: &Sim, at: usize| {
             let object =
                 sim.hosts()[at].control().and_then(|control| control.store().service(ServiceId(7))).expect("there");
             (object.index, object.spec.clone())
         };
         let (index, _) = read(&sim, with);
-        ask(&mut sim, others[0], update(version, 3)).expect("acknowledged by the three");
+        submit(&mut sim, others[0], update(version, 3)).expect("acknowledged by the three");
         sim.unmute();
         sim.run_for(Duration::from_secs(10));
         // A client that has read two replicas writes an update, for instance one more label, with the index that it has
         // read.
-        let won = ask(&mut sim, with, update(index, 2));
+        let won = submit(&mut sim, with, update(index, 2));
         sim.run_for(Duration::from_secs(5));
         lost += usize::from(won.is_ok() && read(&sim, others[0]).1 != spec("web", 3, 0));
     }
@@ -299,7 +300,7 @@ fn one_dead_link_stops_no_writes() {
         sim.mute(other, holder);
         for id in 1..=4 {
             let asked = sim.now().time;
-            let created = ask(&mut sim, other, create(id, &format!("s{id}"), 0));
+            let created = submit(&mut sim, other, create(id, &format!("s{id}"), 0));
             assert!(created.is_ok(), "seed {seed}: write {id}: {created:?}");
             assert!(sim.now().time.since(asked) < Duration::from_secs(9), "seed {seed}: write {id} waited too long");
             let is_there = |sim: &Sim| {
@@ -322,13 +323,13 @@ fn one_dead_link_stops_no_writes() {
 fn full_disks_take_what_frees_room_and_nothing_else() {
     for seed in 0..10 {
         let mut sim = Sim::new(Options::new(seed, 3));
-        ask(&mut sim, 0, create(1, "filler", 0)).expect("created");
+        submit(&mut sim, 0, create(1, "filler", 0)).expect("created");
         settle(&mut sim, &BTreeMap::from([(ServiceId(1), 1)]));
         let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
         sim.full.extend((0..3).filter(|at| *at != holder));
-        let refused = ask(&mut sim, holder, create(2, "new", 0));
+        let refused = submit(&mut sim, holder, create(2, "new", 0));
         assert!(matches!(refused, Err(WriteError::Storage(_))), "seed {seed}: {refused:?}");
-        let removed = ask(&mut sim, holder, Write::RemoveService { id: ServiceId(1) });
+        let removed = submit(&mut sim, holder, Write::RemoveService { id: ServiceId(1) });
         assert!(removed.is_ok(), "seed {seed}: {removed:?}");
         sim.full.clear();
         settle(&mut sim, &BTreeMap::new());
@@ -339,7 +340,7 @@ fn full_disks_take_what_frees_room_and_nothing_else() {
 #[test]
 fn clocks_that_jump_by_hours_change_nothing() {
     let mut sim = Sim::new(Options::new(1, 4));
-    ask(&mut sim, 0, create(1, "web", 0)).expect("created");
+    submit(&mut sim, 0, create(1, "web", 0)).expect("created");
     let wanted = BTreeMap::from([(ServiceId(1), 1)]);
     settle(&mut sim, &wanted);
     let running =
@@ -356,7 +357,7 @@ fn clocks_that_jump_by_hours_change_nothing() {
         let version = version.expect("it is there");
         let spec = spec("web", 1, 9000 + at as u16);
         let credentials = CredentialsChange::Keep;
-        ask(&mut sim, at % 3, Write::UpdateService { id, version, spec, rollback: false, credentials })
+        submit(&mut sim, at % 3, Write::UpdateService { id, version, spec, rollback: false, credentials })
             .expect("updated");
     }
     settle(&mut sim, &wanted);
@@ -374,7 +375,7 @@ fn a_restarted_node_gets_no_answer_that_was_meant_for_its_predecessor() {
         let paused = 2;
         sim.run_for(Duration::from_secs(5));
         sim.full.insert(restarted);
-        ask(&mut sim, 0, create(7, "web", 0)).expect("created");
+        submit(&mut sim, 0, create(7, "web", 0)).expect("created");
         sim.run_for(Duration::from_secs(1));
         sim.pause(paused);
         sim.reset(restarted, paused); // a new link begins with a comparison

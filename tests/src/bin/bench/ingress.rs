@@ -14,7 +14,7 @@ use shoal_tests::wait::wait_until;
 
 use super::failover::PORT;
 use super::{LabArgs, Printer, load_average};
-use crate::throughput::{Kind, LIMIT, ROUNDS, Way, compare, wait_open};
+use crate::throughput::{Kind, LIMIT, ROUNDS, Route, compare, wait_open};
 
 /// Port of HAProxy.
 const PEER_PORT: u16 = 8090;
@@ -37,16 +37,16 @@ pub(crate) fn ingress(printer: &Printer, args: &LabArgs) -> Result<()> {
         have_many_ports(node)?;
     }
     let proxy = Proxy::start(node, &args.dir, &tasks)?;
-    let through = |node: Node<'_>, port| Way {
+    let through = |node: Node<'_>, port| Route {
         name: "",
         namespace: node.namespace(),
         addresses: vec![(node.address(), port).into()],
     };
     let ways = [
-        Way { name: "ingress", ..through(node, PORT) },
-        Way { name: "haproxy", ..through(node, PEER_PORT) },
-        Way { name: "bare", namespace: node.namespace(), addresses: tasks },
-        Way { name: "tunnel", ..through(other, PORT) },
+        Route { name: "ingress", ..through(node, PORT) },
+        Route { name: "haproxy", ..through(node, PEER_PORT) },
+        Route { name: "bare", namespace: node.namespace(), addresses: tasks },
+        Route { name: "tunnel", ..through(other, PORT) },
     ];
     wait_open(&ways)?;
     for kind in [Kind::New, Kind::Kept, Kind::Bulk] {

@@ -21,7 +21,7 @@ use shoal_tests::wait::wait_for;
 
 use super::swarm::api::call;
 use super::{LabArgs, Printer, load_average};
-use crate::throughput::{Kind, LIMIT, ROUNDS, Way, compare, wait_open};
+use crate::throughput::{Kind, LIMIT, ROUNDS, Route, compare, wait_open};
 
 /// Environment variable that marks each container with its place, by which its process is found.
 const VARIABLE: &str = "BENCH_PLACE";
@@ -50,19 +50,19 @@ pub(crate) fn networks(printer: &Printer, args: &LabArgs) -> Result<()> {
 
     let ours = |node| format!("shoal-n{node}");
     let theirs = |host| format!("swarm-n{host}");
-    let host = |network: [u8; 3]| Way {
+    let host = |network: [u8; 3]| Route {
         name: "",
         namespace: SWARM.path(1),
         addresses: vec![(Ipv4Addr::new(network[0], network[1], network[2], 2), HOST_PORT).into()],
     };
     let [a, b, c, _] = SWARM.address(2).octets();
     let ways = [
-        way("overlay-between", &ours(1), &ours(2), SHOAL)?,
-        way("overlay-within", &ours(1), &format!("{}-b", ours(1)), SHOAL)?,
-        way("swarm-between", &theirs(1), &theirs(2), PEER)?,
-        way("swarm-within", &theirs(1), &format!("{}-b", theirs(1)), PEER)?,
-        Way { name: "wireguard-go", ..host(WIREGUARD) },
-        Way { name: "hosts", ..host([a, b, c]) },
+        route("overlay-between", &ours(1), &ours(2), SHOAL)?,
+        route("overlay-within", &ours(1), &format!("{}-b", ours(1)), SHOAL)?,
+        route("swarm-between", &theirs(1), &theirs(2), PEER)?,
+        route("swarm-within", &theirs(1), &format!("{}-b", theirs(1)), PEER)?,
+        Route { name: "wireguard-go", ..host(WIREGUARD) },
+        Route { name: "hosts", ..host([a, b, c]) },
     ];
     wait_open(&ways)?;
     for kind in [Kind::Bulk, Kind::Kept, Kind::New] {
@@ -121,14 +121,14 @@ fn serve_in_swarm(hosts: &Hosts) -> Result<()> {
 }
 
 /// Waits until two containers run. Returns the way from one to the other.
-fn way(name: &'static str, from: &str, to: &str, network: [u8; 3]) -> Result<Way> {
+fn route(name: &'static str, from: &str, to: &str, network: [u8; 3]) -> Result<Route> {
     let find = |place: &str| {
         let told = format!("{VARIABLE}={place}");
         let (namespace, _) = wait_for(&told, START_WAIT, || Ok(process::told(&told).map(process::network)))?;
         Ok::<_, anyhow::Error>(namespace)
     };
     let address = address_within(&find(to)?, network)?;
-    Ok(Way { name, namespace: Some(find(from)?), addresses: vec![SocketAddr::new(address.into(), 80)] })
+    Ok(Route { name, namespace: Some(find(from)?), addresses: vec![SocketAddr::new(address.into(), 80)] })
 }
 
 fn address_within(namespace: &Path, network: [u8; 3]) -> Result<Ipv4Addr> {

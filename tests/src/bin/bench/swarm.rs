@@ -91,7 +91,7 @@ impl Swarm {
             "TaskTemplate": {"ContainerSpec": {"Image": IMAGE}},
             "Mode": {"Replicated": {"Replicas": REPLICAS}},
         });
-        self.ask(0, "POST", "/services/create", &spec)?;
+        self.request(0, "POST", "/services/create", &spec)?;
         wait_until("ten replicas run", RECOVER_WAIT, || Ok(self.running_tasks(0)?.len() == REPLICAS)).map(|_| ())
     }
 
@@ -102,7 +102,7 @@ impl Swarm {
             text(&node["Status"], "State") == "ready" && reachability == "reachable"
         };
         wait_until("all hosts are ready", RECOVER_WAIT, || {
-            let nodes = self.ask(0, "GET", "/nodes", &Value::Null)?;
+            let nodes = self.request(0, "GET", "/nodes", &Value::Null)?;
             Ok(nodes.as_array().is_some_and(|nodes| nodes.len() == HOSTS && nodes.iter().all(is_well)))
         })
         .map(|_| ())
@@ -110,7 +110,7 @@ impl Swarm {
 
     /// Sends a request to the managers except `lost`, one after another, until one accepts it. With `lost` 0, all
     /// managers are tried.
-    fn ask(&self, lost: usize, method: &str, path: &str, body: &Value) -> Result<Value> {
+    fn request(&self, lost: usize, method: &str, path: &str, body: &Value) -> Result<Value> {
         let managers = (1..=MANAGERS).filter(|index| *index != lost);
         let mut error = None;
         for index in managers {
@@ -125,7 +125,7 @@ impl Swarm {
     /// Returns the running tasks that are meant to run, as a manager other than `lost` reports them.
     fn running_tasks(&self, lost: usize) -> Result<Vec<Task>> {
         let filters = http::encoded(&json!({"service": [SERVICE], "desired-state": ["running"]}).to_string());
-        let tasks = self.ask(lost, "GET", &format!("/tasks?filters={filters}"), &Value::Null)?;
+        let tasks = self.request(lost, "GET", &format!("/tasks?filters={filters}"), &Value::Null)?;
         let task = |task: &Value| Task {
             id: text(task, "ID").to_owned(),
             slot: task["Slot"].as_u64().unwrap_or_default(),
@@ -168,7 +168,7 @@ impl Swarm {
     /// Removes the service and waits until its containers are gone. The next service is then spread evenly again.
     fn clear(&self) -> Result<()> {
         wait_until("the service is removed", RECOVER_WAIT, || {
-            self.ask(0, "DELETE", &format!("/services/{SERVICE}"), &Value::Null).map(|_| true)
+            self.request(0, "DELETE", &format!("/services/{SERVICE}"), &Value::Null).map(|_| true)
         })?;
         wait_until("its containers are gone", RECOVER_WAIT, || {
             for index in 1..=HOSTS {
@@ -195,7 +195,7 @@ impl Cluster for Swarm {
 
     fn holder(&self) -> Result<usize> {
         let (leader, _) = wait_for("there is a leader", RECOVER_WAIT, || {
-            let nodes = self.ask(0, "GET", "/nodes", &Value::Null)?;
+            let nodes = self.request(0, "GET", "/nodes", &Value::Null)?;
             let leads = |node: &&Value| node["ManagerStatus"]["Leader"].as_bool() == Some(true);
             let leader = nodes.as_array().and_then(|nodes| nodes.iter().find(leads)).map(|node| text(node, "ID"));
             Ok(leader.and_then(|leader| self.ids.iter().position(|id| id == leader)))

@@ -62,7 +62,7 @@ impl Kind {
 }
 
 /// A way to reach servers, such as a published port or a proxy.
-pub(crate) struct Way {
+pub(crate) struct Route {
     pub(crate) name: &'static str,
     /// Network namespace of the clients; `None` for that of this process.
     pub(crate) namespace: Option<PathBuf>,
@@ -70,7 +70,7 @@ pub(crate) struct Way {
 }
 
 /// Measures all ways in turn. Returns the median rate of each.
-pub(crate) fn compare(ways: &[Way], kind: Kind) -> Result<Vec<f64>> {
+pub(crate) fn compare(ways: &[Route], kind: Kind) -> Result<Vec<f64>> {
     let mut rates = vec![Vec::new(); ways.len()];
     for round in 0..ROUNDS {
         for turn in 0..ways.len() {
@@ -87,14 +87,14 @@ pub(crate) fn compare(ways: &[Way], kind: Kind) -> Result<Vec<f64>> {
 }
 
 /// Waits until requests succeed over each way.
-pub(crate) fn wait_open(ways: &[Way]) -> Result<()> {
+pub(crate) fn wait_open(ways: &[Route]) -> Result<()> {
     ways.iter().try_for_each(|way| {
         wait_until(way.name, LIMIT, || Ok(rate(way, Kind::New, Duration::from_millis(100)).is_ok())).map(drop)
     })
 }
 
 /// Sends requests over one way for the time `window`. Returns the rate in [`Kind::unit`].
-fn rate(way: &Way, kind: Kind, window: Duration) -> Result<f64> {
+fn rate(way: &Route, kind: Kind, window: Duration) -> Result<f64> {
     let clients = match kind {
         Kind::New => CLIENTS,
         Kind::Kept => return rate_of_wrk(way, window),
@@ -110,7 +110,7 @@ fn rate(way: &Way, kind: Kind, window: Duration) -> Result<f64> {
                 http::enter(way.namespace.as_deref())?;
                 let mut kept = None;
                 while start.elapsed() < window {
-                    done.fetch_add(ask(address, kind, &mut kept)?, Ordering::Relaxed);
+                    done.fetch_add(send_request(address, kind, &mut kept)?, Ordering::Relaxed);
                 }
                 Ok(())
             })
@@ -124,7 +124,7 @@ fn rate(way: &Way, kind: Kind, window: Duration) -> Result<f64> {
 
 /// Runs one `wrk` for each address of a way, for the whole seconds of `window`. Returns the sum of their requests per
 /// second.
-fn rate_of_wrk(way: &Way, window: Duration) -> Result<f64> {
+fn rate_of_wrk(way: &Route, window: Duration) -> Result<f64> {
     let each = |number: usize| (number / way.addresses.len()).max(1);
     let limits = [format!("-t{}", each(WRK_THREADS)), format!("-c{}", each(WRK_CONNECTIONS))];
     let seconds = format!("-d{}s", window.as_secs());
@@ -148,7 +148,7 @@ fn rate_of_wrk(way: &Way, window: Duration) -> Result<f64> {
 }
 
 /// Sends one request and reads its answer. Returns the size of a large answer in bytes, and 1 for a small one.
-fn ask(address: SocketAddr, kind: Kind, kept: &mut Option<TcpStream>) -> Result<usize> {
+fn send_request(address: SocketAddr, kind: Kind, kept: &mut Option<TcpStream>) -> Result<usize> {
     let mut stream = match kept.take() {
         Some(stream) => stream,
         None => {

@@ -90,7 +90,7 @@ fn run(args: &Args) -> Result<()> {
     listed.retain(|entry| entry.files.iter().all(|(path, exists)| Path::new(path).exists() == *exists));
     let scripts = scripts(&args.scripts)?;
     let drivers = if args.driver.is_empty() { vec![Driver::Docker, Driver::Embedded] } else { args.driver.clone() };
-    tell_clients(args)?;
+    print_clients(args)?;
     // Swarm and shoal run at the same time. They use different names for their devices, and mostly wait.
     let (swarm, ours) = std::thread::scope(|scope| {
         let swarm = scope.spawn(|| if args.alone { Ok(Records::new()) } else { record(Peer::Swarm, args, &scripts) });
@@ -196,7 +196,7 @@ fn flags(command: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Prints the versions of Docker's clients. Any version will do, because both clusters get the same ones.
-fn tell_clients(args: &Args) -> Result<()> {
+fn print_clients(args: &Args) -> Result<()> {
     for client in [&args.docker, &args.newest] {
         let mut command = std::process::Command::new(client);
         command.arg("--version");

@@ -1,7 +1,7 @@
 //! `scripts/lab calls`: calls services by name, by published port and through `exec`, while nodes are killed, cables
 //! cut, daemons restarted and tasks replaced.
 //!
-//! Before the first fault, each [`Way`] has to lead from every worker to every other. From then on, a name has an
+//! Before the first fault, each [`Route`] has to lead from every worker to every other. From then on, a name has an
 //! address at every moment, whatever the state of the node's cable, and only the called service answers. A call fails
 //! only if it starts within a second after a task of that service started or ended or a daemon was killed, within 2.5 s
 //! after a cable was cut, or while a node is away that it cannot do without.
@@ -22,7 +22,7 @@ use shoal_tests::wait::wait_until;
 mod caller;
 mod ledger;
 
-use caller::{Task, VARIABLE, Way};
+use caller::{Route, Task, VARIABLE};
 use ledger::{Call, Change, Ledger, SEEN_WITHIN};
 
 /// The network to which all services are attached, and the prefix of their names.
@@ -36,7 +36,7 @@ const REPLICAS: usize = 2;
 
 /// Number of callers for each way. Each makes its share of the calls, one after the other, so a call that waits for a
 /// lost node holds up few others. `exec` has few, as it starts three processes.
-const CALLERS: [(Way, u32); 3] = [(Way::Name, 72), (Way::Port, 25), (Way::Exec, 3)];
+const CALLERS: [(Route, u32); 3] = [(Route::Name, 72), (Route::Port, 25), (Route::Exec, 3)];
 
 /// Pause between two checks of which tasks run.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
@@ -68,12 +68,12 @@ pub(crate) struct Args {
 
 /// The results so far, shared by all threads.
 #[derive(Default)]
-struct Seen {
+struct Results {
     tasks: Vec<Arc<Task>>,
     ledger: Ledger,
     calls: u64,
     /// Number of answers by way, calling node and answering node.
-    answers: BTreeMap<(Way, usize, usize), u64>,
+    answers: BTreeMap<(Route, usize, usize), u64>,
     /// Failed calls. Whether one is a violation is decided once all changes are known.
     failed: Vec<(Call, String)>,
     /// Longest time between a change and the start of a call that failed because of it.
@@ -87,7 +87,7 @@ struct Run {
     lab: Lab,
     services: u16,
     began: Instant,
-    seen: Mutex<Seen>,
+    seen: Mutex<Results>,
     is_over: AtomicBool,
 }
 
@@ -106,7 +106,7 @@ pub(crate) fn run(lab: Lab, args: &Args) -> Result<bool> {
     let outcome = std::thread::scope(|scope| {
         scope.spawn(|| run.watch());
         let outcome = run.settle().and_then(|()| {
-            let ways: Vec<Way> = CALLERS.iter().flat_map(|&(way, count)| (0..count).map(move |_| way)).collect();
+            let ways: Vec<Route> = CALLERS.iter().flat_map(|&(way, count)| (0..count).map(move |_| way)).collect();
             let run = &run;
             let every = Duration::from_secs(ways.len() as u64) / args.rate;
             for (way, seed) in ways.into_iter().zip(args.run.seed..) {
@@ -132,7 +132,7 @@ pub(crate) fn run(lab: Lab, args: &Args) -> Result<bool> {
 }
 
 impl Run {
-    fn seen(&self) -> MutexGuard<'_, Seen> {
+    fn seen(&self) -> MutexGuard<'_, Results> {
         self.seen.lock()
     }
 
@@ -164,7 +164,7 @@ impl Run {
                     if !known.contains_key(&id)
                         && let Some(task) = processes.iter().find_map(|pid| Task::from_process(&id, node.index, *pid))
                     {
-                        self.seen().ledger.note(Instant::now(), Change::Began(task.service.clone()));
+                        self.seen().ledger.record(Instant::now(), Change::Began(task.service.clone()));
                         known.insert(id.clone(), Arc::new(task));
                     }
                     running.insert(id);
@@ -174,7 +174,7 @@ impl Run {
             known.retain(|id, task| {
                 let runs = running.contains(id);
                 if !runs {
-                    seen.ledger.note(Instant::now(), Change::Ended(task.service.clone()));
+                    seen.ledger.record(Instant::now(), Change::Ended(task.service.clone()));
                 }
                 runs
             });
@@ -196,7 +196,7 @@ impl Run {
     }
 
     /// Returns the numbers of answers by one way, for each worker that called and each other worker.
-    fn between_workers(&self, way: Way) -> Vec<u64> {
+    fn between_workers(&self, way: Route) -> Vec<u64> {
         let workers = || self.lab.config.managers + 1..=self.lab.config.nodes;
         let seen = self.seen();
         let pairs = workers().flat_map(|from| workers().filter(move |to| *to != from).map(move |to| (way, from, to)));
@@ -212,7 +212,7 @@ impl Run {
     }
 
     /// Makes one call per period from random tasks.
-    fn call_on(&self, way: Way, seed: u64, every: Duration) {
+    fn call_on(&self, way: Route, seed: u64, every: Duration) {
         let mut random = StdRng::seed_from_u64(seed);
         let mut next = Instant::now() + every.mul_f64(random.random_range(0.0..1.0));
         while !self.is_over.load(Ordering::Relaxed) {
@@ -229,18 +229,18 @@ impl Run {
         }
     }
 
-    fn call(&self, way: Way, caller: &Task, called: u16, manager: Node<'_>) {
+    fn call(&self, way: Route, caller: &Task, called: u16, manager: Node<'_>) {
         let service = Self::name(called);
         let asked = Instant::now();
         let (address, daemons) = match way {
-            Way::Name => (caller.resolve(&service).map(Some), vec![]),
-            Way::Port => (caller.published(&self.lab, FIRST_PORT + called).map(Some), vec![caller.node]),
-            Way::Exec => (Ok(None), vec![caller.node, manager.index]),
+            Route::Name => (caller.resolve(&service).map(Some), vec![]),
+            Route::Port => (caller.published(&self.lab, FIRST_PORT + called).map(Some), vec![caller.node]),
+            Route::Exec => (Ok(None), vec![caller.node, manager.index]),
         };
         let began = Instant::now();
         // A change may excuse the inner error, but never the outer one.
         let answer = address.map(|address| address.map_or_else(|| caller.exec(manager, &service), caller::get));
-        let inside = (way == Way::Exec).then(|| caller.service.clone());
+        let inside = (way == Route::Exec).then(|| caller.service.clone());
         let call = Call { from: caller.node, daemons, inside, service, began, ended: Instant::now() };
         if !matches!(answer, Ok(Ok(_))) {
             std::thread::sleep(SEEN_WITHIN);
@@ -278,23 +278,23 @@ impl Run {
         let began = Instant::now();
         let what = match random.random_range(0..5) {
             0 => {
-                self.seen().ledger.note(Instant::now(), Change::Killed(victim.index));
+                self.seen().ledger.record(Instant::now(), Change::Killed(victim.index));
                 let crash = Fault::Crash.begin(&self.lab, victim.index)?;
                 self.settle_without(victim.index)?;
                 crash.end()?;
-                self.seen().ledger.note(Instant::now(), Change::Started(victim.index));
+                self.seen().ledger.record(Instant::now(), Change::Started(victim.index));
                 "killed and started node"
             }
             1 => {
-                self.seen().ledger.note(Instant::now(), Change::Cut(victim.index));
+                self.seen().ledger.record(Instant::now(), Change::Cut(victim.index));
                 Fault::Cut.begin(&self.lab, victim.index)?.end_after(CUT)?;
-                self.seen().ledger.note(Instant::now(), Change::Healed(victim.index));
+                self.seen().ledger.record(Instant::now(), Change::Healed(victim.index));
                 "pulled the cable of node"
             }
             2 => {
-                self.seen().ledger.note(Instant::now(), Change::Killed(victim.index));
+                self.seen().ledger.record(Instant::now(), Change::Killed(victim.index));
                 Fault::Kill.begin(&self.lab, victim.index)?.end()?;
-                self.seen().ledger.note(Instant::now(), Change::Started(victim.index));
+                self.seen().ledger.record(Instant::now(), Change::Started(victim.index));
                 "killed the daemon of node"
             }
             3 => {

@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use shoal_tests::evidence;
-use shoal_tests::faults::{Fault, Ongoing, RunArgs};
+use shoal_tests::faults::{ActiveFault, Fault, RunArgs};
 use shoal_tests::lab::{IMAGE, Lab};
 use shoal_tests::load::{Load, Tally};
 use shoal_tests::shoal::text;
@@ -135,7 +135,7 @@ impl Run {
             Kind::Churn => self.churn(victim)?,
         }
         self.write(victim)?;
-        self.note_epochs(victim)
+        self.record_epochs(victim)
     }
 
     fn churn(&mut self, victim: usize) -> Result<()> {
@@ -178,7 +178,7 @@ impl Run {
         let faults = Tally::of(&load.stop()?, since).faults();
         self.violations.extend(faults.into_iter().map(|fault| format!("{name} of node {victim}: {fault}")));
         self.report(name, victim, Some(took));
-        lasting.map_or(Ok(()), Ongoing::end)
+        lasting.map_or(Ok(()), ActiveFault::end)
     }
 
     fn converge_back(&mut self, name: &str, victim: usize) -> Result<()> {
@@ -218,7 +218,7 @@ impl Run {
 
     /// Records the greatest epoch of each lease that a manager has shown. Managers may lag behind each other. A manager
     /// shows a lease of its own before the others know of it, so they never learn that epoch if it dies first.
-    fn note_epochs(&mut self, victim: usize) -> Result<()> {
+    fn record_epochs(&mut self, victim: usize) -> Result<()> {
         for (name, epoch) in epochs(self.manager_other_than(victim)?)? {
             let greatest = self.epochs.entry(name).or_default();
             *greatest = epoch.max(*greatest);

@@ -33,7 +33,7 @@ mod request;
 mod service;
 mod wire;
 
-use self::objects::{Known, Shared};
+use self::objects::{Objects, Shared};
 use endpoints::ENDPOINTS;
 use exchange::Outcome;
 use report::Tally;
@@ -140,7 +140,7 @@ fn attack(lab: &Lab, args: &Args) -> Result<()> {
                 }
                 // A step that fails now is tried again by the next update.
                 let _ = keep_steady(lab, &socket, look);
-                shared.set(Known::ask(&socket));
+                shared.set(Objects::fetch(&socket));
                 std::thread::sleep(LOOK_EVERY);
             }
         });

@@ -37,7 +37,7 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
     manager.start_and_wait(START_WAIT)?;
     // Later versions are started with these certificates for years.
     manager.shoal().ok(&["swarm", "update", "--cert-expiry", "50000h"])?;
-    lab.note_tokens(manager)?;
+    lab.record_tokens(manager)?;
     lab.node(2).start_and_wait(START_WAIT)?;
     wait_until("both nodes are ready", START_WAIT, || lab.all_ready())?;
     populate::fill(&lab)?;

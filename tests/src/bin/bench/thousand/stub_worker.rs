@@ -18,7 +18,7 @@ use shoal_protocol::{Key, NodeId, Now, ServiceId, Stamp, TaskId, TaskState, Time
 /// Interval at which a worker asks the manager that it follows, in milliseconds.
 const FOLLOW_EVERY_MS: u64 = 3_000;
 
-pub(super) struct StandIn {
+pub(super) struct StubWorker {
     me: NodeId,
     view: View,
     /// The managers in the order in which this node would follow them, and all linked nodes that have a state.
@@ -34,7 +34,7 @@ pub(super) struct StandIn {
     pub(super) actions: Vec<Action>,
 }
 
-impl StandIn {
+impl StubWorker {
     pub(super) fn new(me: NodeId, wiring: Wiring, managers: Vec<NodeId>, listeners: Vec<NodeId>, now: Time) -> Self {
         let mut view = View::new(me, now);
         view.handle_event(view::Event::Members(wiring), now);

@@ -17,7 +17,7 @@ use shoal_protocol::write::Write;
 use shoal_protocol::{ClusterId, Key, Level, NodeId, Now, Time, WallTime};
 use shoal_sim::bootstrap;
 
-use super::stub_worker::StandIn;
+use super::stub_worker::StubWorker;
 
 pub(super) const MANAGERS: usize = 3;
 
@@ -27,9 +27,9 @@ pub(super) const WORKER: usize = MANAGERS;
 /// Longest simulated time that anything may take.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-enum Mind {
+enum NodeModel {
     Real(Box<Control>),
-    StandIn(Box<StandIn>),
+    StandIn(Box<StubWorker>),
 }
 
 /// What a real node has done so far.
@@ -43,7 +43,7 @@ pub(super) struct Meter {
 
 struct Machine {
     id: NodeId,
-    mind: Mind,
+    model: NodeModel,
     wake_at: Time,
     is_cut: bool,
     is_dead: bool,
@@ -85,11 +85,17 @@ impl World {
         let managers = &ids[..MANAGERS];
         let wiring =
             Wiring::new(ids.iter().copied().collect(), MESH_LIMIT_DEFAULT, |id| managers.contains(&id), |_| false);
-        let mind = |at: usize| {
+        let model = |at: usize| {
             if at > WORKER {
                 let turn = managers.iter().copied().cycle().skip(at % MANAGERS).take(MANAGERS).collect();
                 let listeners = ids[..=WORKER].iter().copied().filter(|id| wiring.are_near(*id, ids[at])).collect();
-                return Mind::StandIn(Box::new(StandIn::new(ids[at], wiring.clone(), turn, listeners, now.time)));
+                return NodeModel::StandIn(Box::new(StubWorker::new(
+                    ids[at],
+                    wiring.clone(),
+                    turn,
+                    listeners,
+                    now.time,
+                )));
             }
             let boot = Boot {
                 me: ids[at],
@@ -109,11 +115,11 @@ impl World {
                 seed: at as u64,
                 faults: Faults::default(),
             };
-            Mind::Real(Box::new(Control::new(boot, now)))
+            NodeModel::Real(Box::new(Control::new(boot, now)))
         };
         let machine = |(at, id): (usize, &NodeId)| Machine {
             id: *id,
-            mind: mind(at),
+            model: model(at),
             wake_at: Time(0),
             is_cut: false,
             is_dead: false,
@@ -157,9 +163,9 @@ impl World {
 
     /// Returns the decisions of a real node.
     pub(super) fn control(&self, at: usize) -> &Control {
-        match &self.machines[at].mind {
-            Mind::Real(control) => control,
-            Mind::StandIn(_) => unreachable!("the first nodes are real"),
+        match &self.machines[at].model {
+            NodeModel::Real(control) => control,
+            NodeModel::StandIn(_) => unreachable!("the first nodes are real"),
         }
     }
 
@@ -185,8 +191,8 @@ impl World {
     }
 
     /// Has a stand-in do something.
-    pub(super) fn with_stand_in<T>(&mut self, at: usize, act: impl FnOnce(&mut StandIn) -> Result<T>) -> Result<T> {
-        let Mind::StandIn(stand_in) = &mut self.machines[at].mind else { bail!("node {at} is real") };
+    pub(super) fn with_stand_in<T>(&mut self, at: usize, act: impl FnOnce(&mut StubWorker) -> Result<T>) -> Result<T> {
+        let NodeModel::StandIn(stand_in) = &mut self.machines[at].model else { bail!("node {at} is real") };
         let result = act(stand_in)?;
         let actions = std::mem::take(&mut stand_in.actions);
         actions.into_iter().try_for_each(|action| self.perform(at, action))?;
@@ -236,8 +242,8 @@ impl World {
         if machine.is_dead || event == Event::Tick && machine.wake_at != now.time {
             return Ok(());
         }
-        let (actions, due): (Vec<Action>, _) = match &mut machine.mind {
-            Mind::Real(control) => {
+        let (actions, due): (Vec<Action>, _) = match &mut machine.model {
+            NodeModel::Real(control) => {
                 let began = Instant::now();
                 control.handle_event(event, now);
                 let actions = std::iter::from_fn(|| control.poll_action()).collect();
@@ -246,7 +252,7 @@ impl World {
                 machine.meter.busy += began.elapsed();
                 (actions, due)
             }
-            Mind::StandIn(stand_in) => {
+            NodeModel::StandIn(stand_in) => {
                 stand_in.handle(event, digest, now);
                 (std::mem::take(&mut stand_in.actions), stand_in.poll_timeout())
             }

@@ -21,7 +21,7 @@ pub(crate) const VARIABLE: &str = "CALLS_SERVICE";
 
 /// A way from a task's node to a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Way {
+pub(crate) enum Route {
     /// The task resolves the service's name and connects.
     Name,
     /// A client outside the cluster connects to the service's published port on the task's node.

@@ -59,7 +59,7 @@ pub(crate) struct Call {
 pub(crate) struct Ledger(Vec<(Instant, Change)>);
 
 impl Ledger {
-    pub(crate) fn note(&mut self, at: Instant, change: Change) {
+    pub(crate) fn record(&mut self, at: Instant, change: Change) {
         self.0.push((at, change));
     }
 
@@ -117,9 +117,9 @@ mod tests {
         let origin = Instant::now();
         let at = |ms| origin + Duration::from_millis(ms);
         let mut ledger = Ledger::default();
-        ledger.note(at(3_000), Change::Ended("web".to_owned()));
-        ledger.note(at(10_000), Change::Cut(2));
-        ledger.note(at(20_000), Change::Healed(2));
+        ledger.record(at(3_000), Change::Ended("web".to_owned()));
+        ledger.record(at(10_000), Change::Cut(2));
+        ledger.record(at(20_000), Change::Healed(2));
         for (name, from, service, began, ended, want) in [
             ("before all", 1, "web", 0, 400, None),
             ("while it ends", 1, "web", 1_100, 1_200, Some(0)),
@@ -149,8 +149,8 @@ mod tests {
         let origin = Instant::now();
         let at = |ms| origin + Duration::from_millis(ms);
         let mut ledger = Ledger::default();
-        ledger.note(at(1_000), Change::Killed(2));
-        ledger.note(at(5_000), Change::Started(2));
+        ledger.record(at(1_000), Change::Killed(2));
+        ledger.record(at(5_000), Change::Started(2));
         for (name, daemons, began, want) in [
             ("while it is down", vec![1, 2], 4_000, Some(0)),
             ("another daemon", vec![1], 4_000, None),

@@ -13,7 +13,7 @@ use super::service::{leave_out, service, standalone};
 
 /// The component that answers an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Whose {
+pub enum Handler {
     /// This node's daemon.
     Node,
     /// This node's daemon, but only for requests of other nodes.
@@ -28,7 +28,7 @@ pub struct Endpoint {
     pub method: &'static str,
     /// The path, without the version of the API.
     pub path: &'static str,
-    pub whose: Whose,
+    pub handler: Handler,
     /// Returns a random valid request for this endpoint.
     pub draw: fn(&mut StdRng) -> Content,
 }
@@ -81,15 +81,15 @@ const EXECS: &[&str] = &["nosuch", "a"];
 const NO_NAMES: &[&str] = &[];
 
 const fn node(method: &'static str, path: &'static str, draw: fn(&mut StdRng) -> Content) -> Endpoint {
-    Endpoint { method, path, whose: Whose::Node, draw }
+    Endpoint { method, path, handler: Handler::Node, draw }
 }
 
 const fn peers(path: &'static str, draw: fn(&mut StdRng) -> Content) -> Endpoint {
-    Endpoint { method: "POST", path, whose: Whose::Peers, draw }
+    Endpoint { method: "POST", path, handler: Handler::Peers, draw }
 }
 
 const fn engine(method: &'static str, path: &'static str, draw: fn(&mut StdRng) -> Content) -> Endpoint {
-    Endpoint { method, path, whose: Whose::Engine, draw }
+    Endpoint { method, path, handler: Handler::Engine, draw }
 }
 
 /// All endpoints. A test compares them with the daemon's routes.
@@ -132,7 +132,7 @@ pub const ENDPOINTS: [Endpoint; 128] = [
     Endpoint {
         method: "POST",
         path: "/shoal/self/{what}",
-        whose: Whose::Peers,
+        handler: Handler::Peers,
         draw: |_| plain(&["drain", "resume", "x"]),
     },
     node("GET", "/shoal/upgrade", |_| plain(NO_NAMES)),

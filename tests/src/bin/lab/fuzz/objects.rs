@@ -26,15 +26,15 @@ const LISTS: [(&str, &str, &str); 8] = [
 
 /// Identifiers and versions of existing objects.
 #[derive(Debug, Default)]
-pub struct Known {
+pub struct Objects {
     identifiers: BTreeMap<&'static str, Vec<String>>,
     /// Versions by path, such as `/services/web`.
     versions: BTreeMap<String, u64>,
 }
 
-impl Known {
+impl Objects {
     /// Lists all objects. Lists that fail count as empty.
-    pub fn ask(socket: &Path) -> Self {
+    pub fn fetch(socket: &Path) -> Self {
         let mut known = Self::default();
         for (stands_for, list, field) in LISTS {
             let objects = get(socket, &format!("/{list}")).unwrap_or_default();
@@ -76,16 +76,16 @@ impl Known {
 
 /// The known objects, shared by all clients of a run.
 #[derive(Debug, Default)]
-pub struct Shared(Mutex<Arc<Known>>);
+pub struct Shared(Mutex<Arc<Objects>>);
 
 impl Shared {
     /// Returns the current objects.
-    pub fn get(&self) -> Arc<Known> {
+    pub fn get(&self) -> Arc<Objects> {
         self.0.lock().map(|known| known.clone()).unwrap_or_default()
     }
 
     /// Replaces the current objects.
-    pub fn set(&self, known: Known) {
+    pub fn set(&self, known: Objects) {
         if let Ok(mut place) = self.0.lock() {
             *place = Arc::new(known);
         }
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn placeholders_are_replaced() {
-        let known = Known {
+        let known = Objects {
             identifiers: BTreeMap::from([("<task>", vec!["one".to_owned(), "two".to_owned()])]),
             versions: BTreeMap::from([("/services/a".to_owned(), 7)]),
         };

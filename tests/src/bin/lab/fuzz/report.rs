@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::endpoints::{ENDPOINTS, Whose};
+use super::endpoints::{ENDPOINTS, Handler};
 
 /// Statuses that mean that an endpoint does not exist or has no such method.
 const NOT_THERE: [u16; 2] = [404, 405];
@@ -66,7 +66,7 @@ impl Tally {
         let is_there = |place: usize| {
             self.endpoints.get(&place).is_some_and(|counts| counts.keys().any(|status| !NOT_THERE.contains(status)))
         };
-        let own = ENDPOINTS.iter().enumerate().filter(|(_, endpoint)| endpoint.whose == Whose::Node);
+        let own = ENDPOINTS.iter().enumerate().filter(|(_, endpoint)| endpoint.handler == Handler::Node);
         own.map(|(place, _)| place).filter(|place| !is_there(*place)).collect()
     }
 }

@@ -8,7 +8,7 @@ use shoal_tests::http::encoded;
 
 use super::endpoints::{Body, ENDPOINTS, Endpoint};
 use super::mutate::{document, word};
-use super::objects::Known;
+use super::objects::Objects;
 use super::wire;
 
 /// Number of characters of a request that an error message shows.
@@ -49,7 +49,7 @@ impl Request {
 }
 
 /// Returns a random request of any kind.
-pub fn any(random: &mut StdRng, known: &Known) -> Request {
+pub fn any(random: &mut StdRng, known: &Objects) -> Request {
     match random.random_range(0..100) {
         0..60 => shaped(random, known),
         60..70 => wandering(random),
@@ -62,7 +62,7 @@ pub fn any(random: &mut StdRng, known: &Known) -> Request {
 }
 
 /// Returns a request to a random endpoint, with random changes.
-fn shaped(random: &mut StdRng, known: &Known) -> Request {
+fn shaped(random: &mut StdRng, known: &Objects) -> Request {
     // Requests that create or update services have the most fields, so they are more frequent.
     let chosen = if random.random_ratio(1, 4) {
         let makes = |endpoint: &Endpoint| endpoint.method == "POST" && endpoint.path.starts_with("/services/");
@@ -75,7 +75,7 @@ fn shaped(random: &mut StdRng, known: &Known) -> Request {
 }
 
 /// Returns a request to the endpoint with index `chosen` in [`ENDPOINTS`].
-pub fn to(chosen: usize, random: &mut StdRng, known: &Known) -> Request {
+pub fn to(chosen: usize, random: &mut StdRng, known: &Objects) -> Request {
     let endpoint = &ENDPOINTS[chosen];
     let content = (endpoint.draw)(random);
     let choice = random.random_range(0..1000);
@@ -280,7 +280,7 @@ mod tests {
 
     fn draw(seed: u64, count: usize) -> Vec<Request> {
         let mut random = StdRng::seed_from_u64(seed);
-        (0..count).map(|_| any(&mut random, &Known::default())).collect()
+        (0..count).map(|_| any(&mut random, &Objects::default())).collect()
     }
 
     #[test]

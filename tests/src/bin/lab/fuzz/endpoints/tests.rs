@@ -33,7 +33,7 @@ fn every_route_of_the_daemon_is_tried() {
     let missing: Vec<_> = routes.iter().filter(|route| !is_tried(route)).collect();
     assert!(missing.is_empty(), "no shape for {missing:?}");
     let is_there = |endpoint: &&Endpoint| {
-        endpoint.whose == Whose::Engine
+        endpoint.handler == Handler::Engine
             || routes.iter().any(|(method, path)| endpoint.method == method && endpoint.path == path)
     };
     let gone: Vec<_> = ENDPOINTS.iter().filter(|endpoint| !is_there(endpoint)).map(|endpoint| endpoint.path).collect();

@@ -8,8 +8,6 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post};
 use axum::{Json, Router};
-use futures::StreamExt;
-use http_body_util::BodyExt;
 use regex::Regex;
 use serde::Deserialize;
 use serde_json::{Value, json};

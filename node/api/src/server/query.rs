@@ -1,7 +1,6 @@
 //! Parses query parameters and bodies as Docker does.
 
 use axum::extract::{Query, Request};
-use futures::{FutureExt, StreamExt};
 use serde::de::DeserializeOwned;
 use shoal_protocol::{WallTime, json};
 

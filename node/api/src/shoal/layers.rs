@@ -3,7 +3,6 @@
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Path, State};
-use futures::stream::StreamExt;
 use shoal_protocol::NodeId;
 
 use crate::server::caller::FromPeer;

@@ -3,7 +3,6 @@
 use axum::extract::{Query, Request, State};
 use axum::{Extension, Json};
 use futures::{StreamExt, stream};
-use http_body_util::BodyExt;
 use serde::Deserialize;
 use shoal_control::quota::Limits;
 use shoal_protocol::docker_api::NodeReach;

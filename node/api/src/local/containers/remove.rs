@@ -2,7 +2,6 @@
 
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use futures::FutureExt;
 use serde::Deserialize;
 use shoal_containers::driver::DriverError;
 use shoal_containers::driver::inventory::ContainerState;

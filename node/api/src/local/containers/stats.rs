@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use futures::{StreamExt, stream};
+use futures::stream;
 use serde::Deserialize;
 use shoal_containers::driver::Processes;
 use shoal_containers::driver::inventory::{ContainerInfo, ContainerState};

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use futures::FutureExt;
 use serde::Deserialize;
 use shoal_containers::driver::inventory::ContainerState;
 use shoal_containers::driver::keeper::Stopping;

@@ -4,7 +4,6 @@ use axum::body::Body;
 use axum::extract::{Query, State};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use futures::stream::StreamExt;
 
 use crate::{Api, ApiError};
 

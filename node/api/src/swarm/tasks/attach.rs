@@ -4,7 +4,6 @@
 
 use axum::extract::{Path, Request, State};
 use axum::response::Response;
-use futures::StreamExt;
 use shoal_protocol::TaskState;
 use shoal_protocol::spec::validate::read_template;
 

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{ArgAction, Parser, ValueEnum};
-use shoal_containers::embedded::registry::Insecure;
+use shoal_containers::driver::images::Insecure;
 use shoal_control::images::Rules;
 use shoal_control::wiring::MESH_LIMIT_DEFAULT;
 use shoal_protocol::endpoint::Endpoint;

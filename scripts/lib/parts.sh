@@ -91,7 +91,7 @@ run_simulation() {
 }
 
 part embedded 2 'the embedded driver with real containers, and unit tests that need root'
-claims "(binary(drivers) & test(/^embedded::/) - $BESIDE_ENGINE) | (kind(lib) & package(/^shoal-(node|containers)$/) - $HELPERS)"
+claims "(binary(drivers) & test(/^embedded::/) - $BESIDE_ENGINE) | (kind(lib) & package(/^shoal-(node|containers|images)$/) - $HELPERS)"
 run_embedded() {
   prepare_clusters
   run_claimed
@@ -161,7 +161,7 @@ run_databases() {
 }
 
 part images 15 'real clusters: registries, shared layers, pruning, and starts that fail' \
-  node/containers/src/embedded/{images,pull,push,registry,unpack}
+  node/images
 claims_modules images start_failures registry image_transfer
 run_images() {
   need docker-registry docker-registry

@@ -17,7 +17,6 @@ use futures::stream::{BoxStream, StreamExt};
 use parking_lot::Mutex;
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::{ContainerPlan, Found, FoundState, Running};
-pub use shoal_images::{platform_architecture, registry};
 use shoal_protocol::TaskId;
 use shoal_protocol::docker_api::ContainerStats;
 use shoal_protocol::registry_auth::RegistryAuth;

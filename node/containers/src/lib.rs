@@ -10,5 +10,3 @@ pub mod fake;
 #[cfg(any(test, feature = "testing"))]
 pub mod logged;
 pub mod moves;
-
-pub use shoal_images::{archive as pieces, fs as trees};

@@ -8,7 +8,6 @@ use async_trait::async_trait;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
-use shoal_api::snapshot::NodeState;
 use shoal_api::snapshot::source::Source;
 use shoal_api::snapshot::status::{LeaseFacts, LinkFacts, NodeFacts, StatusFacts};
 use shoal_api::{
@@ -24,7 +23,6 @@ use shoal_containers::embedded::StorageOnDemand;
 use shoal_containers::moves::Moves;
 use shoal_control::core::{Control, Event};
 use shoal_control::renewal::Validity;
-use shoal_control::view::Health;
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReach};
 use shoal_protocol::lease::LeaseId;
@@ -40,6 +38,7 @@ use zeroize::Zeroizing;
 
 use super::command::{Command, Loop, LoopEnded, MembershipError};
 use super::member::Member;
+use super::node_state::node_state;
 use super::peer_api::call_peer;
 use super::readiness::Missing;
 use super::shells::Shells;
@@ -118,19 +117,6 @@ fn membership_error(error: &MembershipError) -> ApiError {
         MembershipError::WrongKey => ApiError::new(StatusCode::UNAUTHORIZED, error.to_string()),
         MembershipError::Invalid(text) => ApiError::invalid(text.clone()),
         MembershipError::Failed(text) => ApiError::internal(text.clone()),
-    }
-}
-
-pub(super) fn node_state(control: &Control, node: NodeId) -> NodeState {
-    match control.nodes().health(node) {
-        Health::Alive | Health::Restarting { .. } => NodeState::Ready,
-        // Without a majority of the voters no node is declared failed. Users would not see then which nodes do not
-        // answer.
-        Health::Suspect if !control.nodes().hears_majority() => NodeState::Down,
-        Health::Suspect => NodeState::Suspect,
-        Health::Failed | Health::Left => NodeState::Down,
-        Health::Unknown => NodeState::Unknown,
-        Health::Incompatible => NodeState::Incompatible,
     }
 }
 

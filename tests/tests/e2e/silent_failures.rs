@@ -215,7 +215,7 @@ fn damaged(lab: &Lab) -> Result<()> {
         let state = call(node, "GET", &format!("/containers/{name}/json"), "")?["State"].take();
         ensure!(text(&state, "Error").contains(name) && having("containers", name).is_some(), "{state}");
     }
-    shoal_containers::trees::remove_tree(&aside)?;
+    shoal_images::fs::remove_tree(&aside)?;
     node.shoal().ok(&["status"]).map(drop)
 }
 

@@ -13,24 +13,7 @@ use std::sync::LazyLock;
 use regex::Regex;
 
 /// The circles that there are. Most are a type and its neighbour. One that is gone has to be removed here.
-const KNOWN: [&str; 16] = [
-    "cli/src: client registry",
-    "cli/src: commands::swarm_update commands::unlock_key",
-    "node/api/src: engine gate standalone",
-    "node/containers/src: engine::archive engine::images engine::unpack",
-    "node/containers/src: engine::bundle engine::inventory engine::life engine::network engine::supervisor engine::volumes",
-    "node/containers/src: engine::supervisor::check engine::supervisor::health engine::supervisor::streams",
-    "node/containers/src: engine::supervisor::mounts engine::supervisor::runtime_spec",
-    "node/control/src: core::attachments core::tasks",
-    "node/control/src: core::event core::outbox core::replica::lineage",
-    "node/control/src: core::nodes core::roles",
-    "node/control/src: orchestrator::global orchestrator::reconcile orchestrator::replicas",
-    "node/control/src: overlay::plan overlay::standalone",
-    "node/network/src: interfaces overlay::bridge overlay::conntrack overlay::outside overlay::router overlay::rules",
-    "node/src: runtime::backend runtime::command runtime::files runtime::locating runtime::member runtime::readiness runtime::reporting runtime::shells runtime::standalone",
-    "node/src: transport::event_loop::admission transport::event_loop::attempts",
-    "protocol/src: address catalog message object object::network record spec::container spec::file spec::generic spec::health spec::mount spec::templates spec::validate value write",
-];
+const KNOWN: [&str; 2] = ["cli/compose/src: convert order", "cli/compose/src: load refer"];
 
 /// A module as the names from the root of its package.
 type Module = Vec<String>;

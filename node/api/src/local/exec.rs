@@ -172,7 +172,7 @@ async fn launch(api: Api, id: String, task: TaskId, program: Program) -> Result<
     let launched = match api.backend.execute(task, &program).await {
         Ok(launched) => launched,
         Err(error) => {
-            api.execs.lock().set_exited(&id, start_failure_exit_code(&error.to_string()), Instant::now());
+            api.execs.lock().set_exited(&id, error.exec_exit_code(), Instant::now());
             return Err(error.into());
         }
     };
@@ -197,12 +197,6 @@ async fn launch(api: Api, id: String, task: TaskId, program: Program) -> Result<
         exited.cancel();
     });
     Ok(streams)
-}
-
-/// Returns the exit code for a process that could not be executed. Source: moby, `translateContainerdStartErr`.
-fn start_failure_exit_code(error: &str) -> i32 {
-    let is_missing = ["executable file not found", "no such file or directory"].iter().any(|text| error.contains(text));
-    if is_missing { 127 } else { 126 }
 }
 
 #[derive(Debug, Deserialize)]
@@ -238,21 +232,4 @@ pub(crate) async fn resize(
 /// `GET /exec/{id}/json`.
 pub(crate) async fn inspect(State(api): State<Api>, Path(id): Path<String>) -> Result<Json<Value>, ApiError> {
     Ok(Json(api.execs.lock().get(&id)?.render(&id)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn programs_that_are_never_executed_have_dockers_exit_codes() {
-        for (error, want) in [
-            ("exec: \"nosuch\": executable file not found in $PATH: unknown", 127),
-            ("exec: \"/nosuch\": stat /nosuch: no such file or directory: unknown", 127),
-            ("exec: \"/etc/passwd\": permission denied: unknown", 126),
-            ("unable to find user nosuch: no matching entries in passwd file", 126),
-        ] {
-            assert_eq!(start_failure_exit_code(error), want, "{error}");
-        }
-    }
 }

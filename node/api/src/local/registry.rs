@@ -10,7 +10,7 @@ use base64::alphabet::URL_SAFE;
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
 use serde_json::{Value, json};
-use shoal_containers::embedded::registry::RegistryError;
+use shoal_containers::driver::images::RegistryError;
 use shoal_identity::Purpose;
 use shoal_protocol::ServiceId;
 use shoal_protocol::object::Sealed;

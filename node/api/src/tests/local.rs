@@ -6,12 +6,12 @@ use std::time::Duration;
 use base64::Engine as _;
 use futures::FutureExt;
 use futures::stream::BoxStream;
+use shoal_containers::driver::images::{Descriptor, PlatformName, RegistryError, Resolved};
 use shoal_containers::driver::images::{Images, LayerStage, LayerState, NewImage, Pull, PullState, PushStep};
 use shoal_containers::driver::inventory::{
     CheckInfo, ContainerHealth, ContainerInfo, ContainerSizes, ContainerState, ImageDetails,
 };
 use shoal_containers::driver::volumes::{VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
-use shoal_containers::embedded::registry::{Descriptor, PlatformName, RegistryError, Resolved};
 use shoal_containers::moves::Files;
 use shoal_control::images::Rules;
 use shoal_control::task::ContainerPlan;

@@ -92,7 +92,7 @@ impl Registry {
 
     /// Removes all images of a registry that is stopped.
     pub fn forget(&self) -> Result<()> {
-        Ok(shoal_containers::trees::remove_tree(&self.directory.path().join("data"))?)
+        Ok(shoal_images::fs::remove_tree(&self.directory.path().join("data"))?)
     }
 
     /// Has the registry refuse the password from now on.

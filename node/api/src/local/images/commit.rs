@@ -12,8 +12,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Map, Value, json};
 use shoal_containers::driver::DriverError;
 use shoal_containers::driver::images::NewImage;
+use shoal_containers::driver::images::platform_architecture;
 use shoal_containers::driver::inventory::{ContainerInfo, ContainerState};
-use shoal_containers::embedded::platform_architecture;
 use shoal_protocol::WallTime;
 use shoal_protocol::image::Reference;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use shoal_containers::driver::Exit;
 use shoal_containers::driver::by_hand::{Attached, ByHand, Change, PathStatus, Placing, Wish};
-use shoal_containers::pieces::Files;
+use shoal_containers::driver::images::Files;
 
 use super::{FakeInventory, server};
 use crate::tests::*;

@@ -1,16 +1,27 @@
-use super::*;
+use std::fs;
+use std::path::Path;
+
 use regex::Regex;
+
+use super::*;
+
+/// Returns the source files below `path` that define a function `routes`.
+fn routers(path: &Path) -> Vec<String> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flat_map(|entry| routers(&entry.unwrap().path())).collect(),
+        Err(_) => fs::read_to_string(path).into_iter().filter(|text| text.contains("fn routes(")).collect(),
+    }
+}
 
 /// Returns the routes in the daemon's source code.
 fn routes() -> Vec<(String, String)> {
-    const API: &str = include_str!("../../../../../../node/api/src/lib.rs");
-    const OBJECTS: &str = include_str!("../../../../../../node/api/src/objects.rs");
     let route = Regex::new(r#"(?s)\.route\(\s*(?:&path\()?"([^"]*)"\)?,(.*?)\)\s*(?:\n\s*(?:\.|\}))"#).unwrap();
     let method = Regex::new(r"\b(get|post|put|delete)\(").unwrap();
     let mut found = Vec::new();
-    for (source, prefixes) in [(API, &[""][..]), (OBJECTS, &["/secrets", "/configs"])] {
+    for source in routers(&shoal_tests::lab::repository().join("node/api/src")) {
+        let prefixes = if source.contains("fn routes(kind") { &["/secrets", "/configs"][..] } else { &[""] };
         // Two routes may be on neighbouring lines, so each search starts at the end of the previous match.
-        let mut rest = source;
+        let mut rest = &*source;
         while let Some(captures) = route.captures(rest) {
             for method in method.captures_iter(&captures[2]) {
                 for prefix in prefixes {

@@ -207,7 +207,7 @@ impl StandaloneStore {
     /// Stops all containers, because the node leaves its cluster. Their policies start them again in the next one.
     pub(super) async fn close(&self) -> Result<(), DriverError> {
         self.closed.cancel();
-        let stop = async |container: Arc<Container>| {
+        let stop = |container: Arc<Container>| async move {
             let Ok(_locked) = container.lock().await else { return Ok(()) };
             let RunState::Running(state) = container.run_state()? else { return Ok(()) };
             let mut bundle = Bundle::clone(&container.bundle());

@@ -5,7 +5,7 @@
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use shoal_protocol::json::Zeros;
+use shoal_protocol::json::ZeroValues;
 use shoal_template::Template;
 
 use crate::error::CliError;
@@ -21,7 +21,7 @@ pub(crate) fn render<T: DeserializeOwned>(found: &[Value], format: Option<&str>)
         Some("json" | "{{json .}}") => json_lines(found),
         Some(template) => {
             let template = Template::parse(template)?;
-            let zeros = Zeros::of_type::<T>();
+            let zeros = ZeroValues::of_type::<T>();
             let mut text = String::new();
             for object in found {
                 text.push_str(&template.execute(object, &|parent, name| zeros.get(parent, name))?);

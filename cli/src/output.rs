@@ -76,7 +76,7 @@ impl Listing {
 
     /// Adds the names of the existing fields to the error of a template that uses another one.
     fn explain(&self, error: TemplateError) -> CliError {
-        if !error.is_no_field() {
+        if !error.is_unknown_field() {
             return error.into();
         }
         let fields: Vec<String> = self.headings.iter().map(|(field, _)| format!(".{field}")).collect();

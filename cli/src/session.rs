@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use serde_json::Value;
-use shoal_protocol::detach_keys::{DetachKeys, Watch};
+use shoal_protocol::detach_keys::{DetachDetector, DetachKeys};
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
@@ -62,7 +62,7 @@ impl Session<'_> {
         let _raw = if is_typed { Some(RawTerminal::open().map_err(failed)?) } else { None };
         tokio::select! {
             output = show(from, true, false, on_output) => output,
-            left = forward_input(to, is_typed, self.keys.clone().map(Watch::new)) => left,
+            left = forward_input(to, is_typed, self.keys.clone().map(DetachDetector::new)) => left,
             ended = signalled() => ended,
             never = self.follow_size() => never,
         }
@@ -118,7 +118,7 @@ async fn show(
 async fn forward_input(
     mut to: impl AsyncWrite + Unpin,
     is_typed: bool,
-    mut watch: Option<Watch>,
+    mut watch: Option<DetachDetector>,
 ) -> Result<(), CliError> {
     let stdin = io::stdin().as_fd().try_clone_to_owned();
     let stdin = stdin.map_err(|error| CliError::Failed(format!("failed to open standard input: {error}")))?;

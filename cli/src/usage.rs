@@ -25,7 +25,7 @@ impl Usages {
     /// Returns a new reading, with the processor load since this one.
     pub(crate) fn next(&self, nodes: Vec<NodeUsage>) -> Self {
         let before: BTreeMap<&str, &TaskUsage> = self.tasks().map(|(_, task)| (task.id.as_str(), task)).collect();
-        let busy = |task: &TaskUsage| Some((task.id.clone(), task.busy_since(before.get(task.id.as_str())?)?));
+        let busy = |task: &TaskUsage| Some((task.id.clone(), task.cpu_load_since(before.get(task.id.as_str())?)?));
         let busy = nodes.iter().flat_map(|node| &node.tasks).filter_map(busy).collect();
         Self { nodes, busy }
     }

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use shoal_api::GivenAddresses;
+use shoal_api::AddressOptions;
 use shoal_protocol::subnet::Subnet;
 
 use crate::config::Config;
@@ -35,7 +35,7 @@ pub struct Machine {
 impl Addresses {
     /// Chooses the addresses. The caller looks up the interfaces each time, as their addresses may change. Error texts
     /// follow moby's `daemon/cluster/listen_addr.go`.
-    pub fn choose(given: &GivenAddresses, config: &Config, machine: &Machine) -> Result<Self, String> {
+    pub fn choose(given: &AddressOptions, config: &Config, machine: &Machine) -> Result<Self, String> {
         let kind = "IP address or network interface (with optional port number)";
         let default = config.listen_addr;
         let listen = match given.listen.as_str() {
@@ -117,7 +117,7 @@ mod tests {
             (&[], "two", "", Err("interface two has more than one IPv4 address (10.1.0.1 and 10.1.0.2)")),
         ] {
             let config = Config::parse_from(["shoald"].iter().chain(flags));
-            let given = GivenAddresses { listen: listen.to_owned(), advertise: advertise.to_owned() };
+            let given = AddressOptions { listen: listen.to_owned(), advertise: advertise.to_owned() };
             let got = Addresses::choose(&given, &config, &machine);
             let got = got.map(|addresses| format!("{} {}", addresses.listen, addresses.advertised));
             match want {

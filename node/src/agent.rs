@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use shoal_containers::driver::files::{FileError, TaskFiles};
+use shoal_containers::driver::secrets::{FileError, TaskFiles};
 use shoal_containers::driver::{Driver, DriverError, Exit, HealthReport, shortened};
 use shoal_containers::moves::Moves;
 use shoal_control::backoff;
-use shoal_control::core::Withheld;
-use shoal_control::task::{ContainerPlan, DriverCall, DriverReport, Farewell, Running};
+use shoal_control::core::AccessError;
+use shoal_control::task::{ContainerPlan, DriverCall, DriverReport, PreStop, Running};
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::templates::volume_names;
 use tokio::sync::{AcquireError, Semaphore, mpsc, watch};
@@ -160,7 +160,7 @@ impl AgentHandle {
     pub fn call(&self, task: TaskId, call: DriverCall) {
         let mut tasks = self.shared.lock();
         match tasks.workers.get_mut(&task) {
-            worker if matches!(call, DriverCall::GiveUp(_)) => {
+            worker if matches!(call, DriverCall::CancelPull(_)) => {
                 worker.iter().for_each(|worker| worker.unwanted.cancel())
             }
             Some(worker) if worker.calls.len() < CALLS_MAX => worker.calls.push_back(call),
@@ -247,18 +247,18 @@ impl Shared {
                 }
                 match started {
                     Ok(running) => {
-                        self.moves.iter().for_each(|moves| moves.look_again());
+                        self.moves.iter().for_each(|moves| moves.refresh());
                         DriverReport::Started(running)
                     }
                     Err(error) => failure_report(task, "start", &error),
                 }
             }
-            DriverCall::Stop { task, grace, farewell: farewell @ Farewell { drain, .. } } => {
+            DriverCall::Stop { task, grace, pre_stop: pre_stop @ PreStop { drain, .. } } => {
                 // `retired` is held until the container has exited. Meanwhile, connections from nodes that do not know
                 // of the stop yet are refused, and those nodes try another task.
-                let (retired, ()) = tokio::join!(self.tracker.retire(task, drain), connection_drain::wait(farewell));
-                if retired.left > 0 && !drain.is_zero() {
-                    tracing::info!(%task, connections = retired.left, ?drain, "stopping task although it still has connections");
+                let (retired, ()) = tokio::join!(self.tracker.drain(task, drain), connection_drain::wait(pre_stop));
+                if retired.remaining > 0 && !drain.is_zero() {
+                    tracing::info!(%task, connections = retired.remaining, ?drain, "stopping task although it still has connections");
                 }
                 let limit = grace.saturating_add(self.timeouts.stop_extra);
                 match with_timeout(limit, "stop", self.driver.stop(task)).await {
@@ -281,17 +281,17 @@ impl Shared {
                     Err(error) => failure_report(task, "remove", &error),
                 }
             }
-            DriverCall::GiveUp(_) => unreachable!("it is never queued"),
+            DriverCall::CancelPull(_) => unreachable!("it is never queued"),
         }
     }
 
     fn report_for_prepare_error(&self, task: TaskId, error: FileError) -> DriverReport {
         match error {
-            FileError::Withheld(Withheld::NotYet(reason)) => {
+            FileError::Withheld(AccessError::NotYet(reason)) => {
                 tracing::debug!(%task, reason, "task cannot be prepared yet");
-                DriverReport::NotYet { reason }
+                DriverReport::RetryLater { reason }
             }
-            FileError::Withheld(Withheld::Refused(error)) => {
+            FileError::Withheld(AccessError::Refused(error)) => {
                 tracing::warn!(%task, error, "failed to prepare task");
                 DriverReport::Rejected { error }
             }
@@ -350,7 +350,7 @@ impl Shared {
                         never = shared.watch_health(task) => match never {},
                     };
                     shared.files.remove(task);
-                    shared.tracker.end(task);
+                    shared.tracker.notify_exit(task);
                     shared.report(task, DriverReport::Exited { code, error }).await;
                     sender.send_replace(true);
                 })
@@ -382,7 +382,7 @@ impl Shared {
 
     /// Waits until a container's process has exited, without asking its engine.
     async fn wait_for_process_exit(&self, task: TaskId) {
-        while !self.driver.has_ended(task) {
+        while !self.driver.has_exited(task) {
             tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         }
     }

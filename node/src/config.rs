@@ -7,15 +7,15 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{ArgAction, Parser, ValueEnum};
-use shoal_containers::driver::images::Insecure;
-use shoal_control::images::Rules;
-use shoal_control::wiring::MESH_LIMIT_DEFAULT;
+use shoal_containers::driver::images::InsecureRegistry;
+use shoal_control::images::GcPolicy;
+use shoal_control::topology::MESH_LIMIT_DEFAULT;
 use shoal_protocol::endpoint::Endpoint;
 use shoal_protocol::spec::{GenericResources, SpecError};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::units::{Bytes, Nanos};
 
-use shoal_api::listen::TlsFiles;
+use shoal_api::server::listen::TlsFiles;
 
 pub mod file;
 
@@ -141,7 +141,7 @@ pub struct Config {
         value_name = "HOST[:PORT]",
         value_delimiter = ','
     )]
-    pub insecure_registries: Vec<Insecure>,
+    pub insecure_registries: Vec<InsecureRegistry>,
 
     /// Limit on the processes of a container whose service has none, with the embedded driver [default: half of the
     /// machine's]
@@ -404,9 +404,9 @@ impl Config {
     }
 
     /// Returns the rules for garbage collection of unused images.
-    pub fn image_rules(&self) -> Rules {
+    pub fn image_rules(&self) -> GcPolicy {
         let Retention(kept) = self.image_retention;
-        Rules { kept, free_percent: self.image_min_free, takes_loaded: self.image_remove_loaded }
+        GcPolicy { retention: kept, free_percent: self.image_min_free, removes_loaded: self.image_remove_loaded }
     }
 
     /// Returns the generic resources that the node offers.
@@ -494,13 +494,13 @@ mod tests {
     #[test]
     fn image_retention_defaults_to_a_week() {
         let rules = |arguments: &[&str]| parse(arguments).unwrap().image_rules();
-        let week = Rules { kept: Some(Duration::from_secs(604_800)), free_percent: 10, takes_loaded: false };
+        let week = GcPolicy { retention: Some(Duration::from_secs(604_800)), free_percent: 10, removes_loaded: false };
         assert_eq!(rules(&[]), week);
         for never in ["off", "0", "0s"] {
             let off = rules(&["--image-retention", never, "--image-min-free", "0", "--image-remove-loaded"]);
-            assert!(off.keep_all() && off.takes_loaded, "{never}");
+            assert!(off.is_disabled() && off.removes_loaded, "{never}");
         }
-        assert_eq!(rules(&["--image-retention", "1h30m"]).kept, Some(Duration::from_secs(5400)));
+        assert_eq!(rules(&["--image-retention", "1h30m"]).retention, Some(Duration::from_secs(5400)));
     }
 
     #[test]

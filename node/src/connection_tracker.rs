@@ -54,7 +54,7 @@ pub struct DrainGuard {
     tracker: Arc<ConnectionTracker>,
     task: TaskId,
     /// Number of connections that were still open when the time limit was reached.
-    pub left: usize,
+    pub remaining: usize,
 }
 
 impl ConnectionTracker {
@@ -70,7 +70,7 @@ impl ConnectionTracker {
     }
 
     /// Notifies a task's connections that it has exited.
-    pub fn end(&self, task: TaskId) {
+    pub fn notify_exit(&self, task: TaskId) {
         self.update(task, |connections| std::mem::take(&mut connections.exited).cancel());
     }
 
@@ -80,15 +80,15 @@ impl ConnectionTracker {
     }
 
     /// Refuses new connections to a task and waits until its open ones have ended, at most for `limit`.
-    pub async fn retire(self: &Arc<Self>, task: TaskId, limit: Duration) -> DrainGuard {
+    pub async fn drain(self: &Arc<Self>, task: TaskId, limit: Duration) -> DrainGuard {
         self.tasks().entry(task).or_default().drains += 1;
-        let mut guard = DrainGuard { tracker: self.clone(), task, left: 0 };
+        let mut guard = DrainGuard { tracker: self.clone(), task, remaining: 0 };
         let deadline = Instant::now() + limit;
         loop {
             // Created before the count is read, so that no notification is missed.
             let ended = self.connection_closed.notified();
-            guard.left = self.open(task);
-            if guard.left == 0 || timeout_at(deadline, ended).await.is_err() {
+            guard.remaining = self.open(task);
+            if guard.remaining == 0 || timeout_at(deadline, ended).await.is_err() {
                 return guard;
             }
         }
@@ -140,7 +140,7 @@ mod tests {
         let other = tracker.connect(TaskId(2)).unwrap();
         let retiring = tokio::spawn({
             let tracker = tracker.clone();
-            async move { tracker.retire(TASK, LONG).await }
+            async move { tracker.drain(TASK, LONG).await }
         });
         tokio::task::yield_now().await;
         assert!(tracker.is_draining(TASK) && tracker.connect(TASK).is_none());
@@ -150,7 +150,7 @@ mod tests {
         assert!(!retiring.is_finished(), "one connection is left");
         drop(second);
         let guard = retiring.await.unwrap();
-        assert_eq!(guard.left, 0);
+        assert_eq!(guard.remaining, 0);
         assert!(tracker.connect(TASK).is_none(), "it is not stopped yet");
         drop((guard, other));
         assert!(tracker.connect(TASK).is_some(), "it was not stopped after all");
@@ -162,7 +162,7 @@ mod tests {
         let tracker = Arc::new(ConnectionTracker::default());
         let own = tracker.connect(TASK).unwrap();
         let other = tracker.connect(TaskId(2)).unwrap();
-        tracker.end(TASK);
+        tracker.notify_exit(TASK);
         assert!(own.exited.is_cancelled() && !other.exited.is_cancelled());
     }
 
@@ -171,8 +171,8 @@ mod tests {
         let tracker = Arc::new(ConnectionTracker::default());
         let _kept = tracker.connect(TASK).unwrap();
         let start = Instant::now();
-        let guard = tracker.retire(TASK, Duration::from_millis(20)).await;
-        assert!(guard.left == 1 && start.elapsed() >= Duration::from_millis(20));
-        assert_eq!(tracker.retire(TASK, Duration::ZERO).await.left, 1);
+        let guard = tracker.drain(TASK, Duration::from_millis(20)).await;
+        assert!(guard.remaining == 1 && start.elapsed() >= Duration::from_millis(20));
+        assert_eq!(tracker.drain(TASK, Duration::ZERO).await.remaining, 1);
     }
 }

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use redb::{Builder, Database};
 use serde::{Deserialize, Serialize};
-use shoal_control::core::Room;
+use shoal_control::core::SpaceNeeded;
 use shoal_protocol::{Key, Level, NodeId, Record};
 use tokio::sync::{mpsc, oneshot};
 
@@ -124,7 +124,7 @@ pub struct KnownPeer {
 pub struct Loaded {
     /// The records, in no particular order.
     pub records: Vec<Record>,
-    /// The node's own keys, as [`shoal_identity::AtRest`] has them.
+    /// The node's own keys, as [`shoal_identity::KeysAtRest`] has them.
     pub identity: Option<Vec<u8>>,
     /// The membership in a cluster, in the same form.
     pub cluster: Option<Vec<u8>>,
@@ -164,7 +164,7 @@ pub struct Batch {
     /// Replaces the changes that the cluster lost in a recovery.
     pub left_behind: Option<Vec<u8>>,
     /// Tells whether the batch is refused when the disk is almost full.
-    pub room: Room,
+    pub room: SpaceNeeded,
     /// Replaces the incarnation by a greater one.
     pub incarnation: Option<u64>,
     /// Replaces the last known addresses of other nodes.
@@ -252,7 +252,7 @@ impl Disk {
     }
 
     /// Returns the error with which a record would be refused now. Blocks for one system call.
-    pub fn refusal(&self) -> Option<DiskError> {
+    pub fn space_error(&self) -> Option<DiskError> {
         space_error(&self.path)
     }
 

@@ -96,14 +96,14 @@ impl Gossip {
     }
 
     /// Processes a message from the node that advertises `from`. Drops it if too many are waiting.
-    pub fn received(&self, from: SocketAddr, bytes: Vec<u8>) {
+    pub fn receive(&self, from: SocketAddr, bytes: Vec<u8>) {
         if !self.is_paused.load(Ordering::Relaxed) {
             let _ = self.inbound.try_send((from, bytes));
         }
     }
 
     /// Gossips with an address at once, for example after a node was linked.
-    pub fn meet(&self, address: SocketAddr) {
+    pub fn gossip_with(&self, address: SocketAddr) {
         let _ = self.targets.try_send(address);
     }
 }

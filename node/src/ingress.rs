@@ -1,7 +1,7 @@
 //! The ingress (Docker's routing mesh): listens on published ports and proxies TCP and UDP to healthy tasks on any
 //! node.
 //!
-//! Pure modules make the decisions: [`shoal_control::balance`] chooses the backend, [`shoal_control::connections`]
+//! Pure modules make the decisions: [`shoal_control::load_balancer`] chooses the backend, [`shoal_control::connections`]
 //! chooses the connection to end when there are too many, and [`shoal_control::flows`] ends flows of datagrams. This
 //! module opens sockets, relays bytes and reports ports that it could not open. Its owner computes the route table and
 //! carries the tunnels to other nodes.
@@ -18,7 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use shoal_control::flows::{FLOWS_MAX, Flows};
 use shoal_control::quota::Limits;
 use shoal_control::routes::{Backend, Route, RouteTable};
-use shoal_network::room::Room;
+use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::spec::{PortSettings, PublishedPort, Transport};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, ServiceId, TaskId, Time};
@@ -105,7 +105,7 @@ pub struct IngressConfig {
     /// The daemon's monotonic clock.
     pub clock: Arc<dyn Fn() -> Time + Send + Sync>,
     /// Connections to this node's tasks, shared with the code that stops tasks.
-    pub serving: Arc<ConnectionTracker>,
+    pub tracker: Arc<ConnectionTracker>,
     pub metrics: Arc<IngressMetrics>,
     /// Threads that accept TCP connections, and forward those that need no tunnel.
     pub forwarders: Forwarders,
@@ -113,7 +113,7 @@ pub struct IngressConfig {
     pub links: Handle,
     /// The subnet of this node's containers, if host-mode ports can be proxied transparently (keeping the client's
     /// source address). Clients inside this subnet are excluded.
-    pub containers: Option<Subnet>,
+    pub transparent_subnet: Option<Subnet>,
 }
 
 impl fmt::Debug for IngressConfig {
@@ -140,10 +140,10 @@ struct Shared {
     pool: Arc<ConnectionPool>,
     peer_pools: Mutex<BTreeMap<NodeId, Arc<ConnectionPool>>>,
     /// Limits the clients that wait for a permit.
-    waiting: Room<IpAddr>,
+    waiting: FairSemaphore<IpAddr>,
     flows: Mutex<Flows<Upstream>>,
     /// The bytes of datagrams that wait for tunnels, by client.
-    queued_bytes: Room<IpAddr>,
+    queued_bytes: FairSemaphore<IpAddr>,
     tunnels_served: Semaphore,
     flows_served: Semaphore,
     metrics: Arc<IngressMetrics>,
@@ -185,9 +185,9 @@ impl Ingress {
         let shared = Arc::new(Shared {
             pool: ConnectionPool::new(config.connections_max),
             peer_pools: Mutex::default(),
-            waiting: Room::new(permit::WAITING),
+            waiting: FairSemaphore::new(permit::WAITING),
             flows: Mutex::new(Flows::new(config.flows_max)),
-            queued_bytes: Room::new(QUEUED_BYTES),
+            queued_bytes: FairSemaphore::new(QUEUED_BYTES),
             tunnels_served: Semaphore::new(TUNNELS_MAX),
             flows_served: Semaphore::new(FLOWS_SERVED_MAX),
             metrics: config.metrics.clone(),
@@ -226,7 +226,7 @@ impl IngressHandle {
 
     /// Returns the connections to this node's tasks, for the code that stops tasks.
     pub fn tracker(&self) -> Arc<ConnectionTracker> {
-        self.shared.config.serving.clone()
+        self.shared.config.tracker.clone()
     }
 
     /// Returns the counters of this ingress.
@@ -275,11 +275,11 @@ impl IngressHandle {
     /// Returns the address of a task of this node and counts a connection to it; `None` if the task may not be reached.
     fn connection(&self, task: TaskId, port: u16) -> Option<(SocketAddr, Connection)> {
         let address = self.local_backend(Transport::Tcp, task, port)?;
-        Some((address, self.shared.config.serving.connect(task)?))
+        Some((address, self.shared.config.tracker.connect(task)?))
     }
 
     fn local_backend(&self, transport: Transport, task: TaskId, port: u16) -> Option<SocketAddr> {
-        if self.shared.config.serving.is_draining(task) {
+        if self.shared.config.tracker.is_draining(task) {
             return None;
         }
         let desired = self.desired.borrow();
@@ -406,7 +406,7 @@ fn merge_routes(desired: &DesiredPorts, here: NodeId) -> RouteTable {
             service: ServiceId::default(),
             settings: PortSettings { address, ..PortSettings::default() },
             backends: BTreeMap::from([(HOST_TASK, backend)]),
-            is_awaited: false,
+            expects_backends: false,
         }
     };
     let mut routes: RouteTable = desired.host.iter().map(|(port, to)| (*port, host_route(None, to))).collect();
@@ -423,9 +423,9 @@ impl Shared {
     /// Returns the source address for a client's connection to a task; `None` for the host's address. As with Docker,
     /// tasks behind host-mode ports see the client's address.
     fn transparent_source(&self, task: TaskId, client: SocketAddr) -> Option<SocketAddr> {
-        let containers = self.config.containers.filter(|_| task == HOST_TASK)?;
+        let containers = self.config.transparent_subnet.filter(|_| task == HOST_TASK)?;
         match client.ip().to_canonical() {
-            IpAddr::V4(ip) if !ip.is_loopback() && !containers.holds(ip) => Some((ip, client.port()).into()),
+            IpAddr::V4(ip) if !ip.is_loopback() && !containers.contains(ip) => Some((ip, client.port()).into()),
             IpAddr::V4(_) | IpAddr::V6(_) => None,
         }
     }

@@ -5,8 +5,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 
 use clap::CommandFactory;
-use shoal_api::listen::Tls;
-use shoal_containers::embedded::shutdown::end_all;
+use shoal_api::server::listen::Tls;
+use shoal_containers::embedded::shutdown::stop_all;
 use shoal_node::config::file::{LoadError, Loaded, load};
 use shoal_node::config::{Config, LogFormat, ShowConfig};
 use shoal_node::{log_targets, main_thread};
@@ -135,7 +135,7 @@ fn show(loaded: &Loaded, wants_text: bool) -> ExitCode {
 fn end_containers(config: &Config) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let ended =
-        runtime.map_err(anyhow::Error::new).and_then(|runtime| Ok(runtime.block_on(end_all(&config.data_dir))?));
+        runtime.map_err(anyhow::Error::new).and_then(|runtime| Ok(runtime.block_on(stop_all(&config.data_dir))?));
     match ended {
         Ok(count) => {
             eprintln!("containers ended: {count}");

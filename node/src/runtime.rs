@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use prometheus_client::registry::Registry;
-use shoal_api::listen::Tls;
-use shoal_api::{self, Engine, Founding, Hub, Metrics};
+use shoal_api::server::listen::Tls;
+use shoal_api::{self, DockerProxy, EventBus, InitOptions, Metrics};
 use shoal_containers::driver::Capacity;
-use shoal_containers::embedded::StorageOnDemand;
+use shoal_containers::embedded::LazyStorage;
 use shoal_protocol::Time;
 use shoal_protocol::value::NodeStatus;
 use tokio::sync::{mpsc, watch};
@@ -49,7 +49,7 @@ mod shutdown;
 mod standalone;
 mod volume_sources;
 
-use command::{Command, Loop, TracedCommand};
+use command::{Command, LoopHandle, TracedCommand};
 use member::{Member, MemberEvent, StopReason};
 use membership::{JoinResult, LeavePhase, LockedState, PendingJoin, StoredState};
 use metrics::ShellMetrics;
@@ -71,10 +71,10 @@ struct Daemon {
     incarnation: u64,
     settings: BTreeMap<String, String>,
     /// The Docker Engine that runs the containers; empty until the driver is chosen, or if it is another one.
-    engine: Arc<OnceLock<Arc<Engine>>>,
+    engine: Arc<OnceLock<Arc<DockerProxy>>>,
     /// The node's images and volumes, which are kept when it leaves a cluster.
-    storage: Arc<StorageOnDemand>,
-    events: Arc<Hub>,
+    storage: Arc<LazyStorage>,
+    events: Arc<EventBus>,
     router: axum::Router,
     metrics: ShellMetrics,
     /// The threads that forward connections. They outlive a membership, so that the connections of running tasks are
@@ -111,13 +111,13 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let (disk, loaded) = disk::open(&config.data_dir)?;
     let addresses = addresses::provisional(&config, &loaded.settings);
     let mut signals = Signals::new()?;
-    let (api_loop, mut commands) = Loop::new();
+    let (api_loop, mut commands) = LoopHandle::new();
     let tls = open_tls(&config)?;
     let mut registry = Registry::default();
     let counters = ShellMetrics::register(&mut registry, &disk, loaded.incarnation);
     let metrics = Arc::new(Metrics::new(registry));
     let engine = Arc::new(OnceLock::new());
-    let events = Arc::new(Hub::default());
+    let events = Arc::new(EventBus::default());
     init_engine_client(&engine, &config, &loaded.settings);
     let locked = LockedState::default();
     let pending_start = PendingStart::default();
@@ -175,10 +175,10 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
 }
 
 /// Returns the store of images and volumes, which is opened on first use.
-fn open_storage(config: &Config, hostname: &str, event_loop: &Loop) -> Arc<StorageOnDemand> {
+fn open_storage(config: &Config, hostname: &str, event_loop: &LoopHandle) -> Arc<LazyStorage> {
     let insecure = config.insecure_registries.clone();
     let sources = config.image_sharing.then(|| Arc::new(layer_sources::LayerSources(event_loop.clone())) as _);
-    Arc::new(StorageOnDemand::new(&config.data_dir, hostname, insecure, sources))
+    Arc::new(LazyStorage::new(&config.data_dir, hostname, insecure, sources))
 }
 
 /// Reads the TLS files for the API over TCP. Logs an error if the certificate has expired.
@@ -193,7 +193,7 @@ fn open_tls(config: &Config) -> anyhow::Result<Option<Tls>> {
 
 /// Returns the part of this node's status that is known without a cluster.
 fn base_status(config: &Config, advertised: SocketAddr) -> NodeStatus {
-    let capacity = Capacity::of_machine();
+    let capacity = Capacity::of_host();
     NodeStatus {
         hostname: config.hostname.clone().unwrap_or_else(machine::hostname),
         address: Some(advertised),
@@ -260,7 +260,7 @@ impl Daemon {
         if is_member {
             self.resume_or_rejoin(StoredState::read(loaded, None)?).await
         } else if self.config.init {
-            self.init(Founding::default()).await.map_err(|error| anyhow::anyhow!("{error}"))
+            self.init(InitOptions::default()).await.map_err(|error| anyhow::anyhow!("{error}"))
         } else {
             let token = self.token()?;
             Ok(self.join(&token, None)?)
@@ -376,13 +376,13 @@ impl Daemon {
 }
 
 /// Creates the client of the Docker Engine once the driver that uses it is chosen.
-fn init_engine_client(engine: &OnceLock<Arc<Engine>>, config: &Config, settings: &BTreeMap<String, String>) {
+fn init_engine_client(engine: &OnceLock<Arc<DockerProxy>>, config: &Config, settings: &BTreeMap<String, String>) {
     if !driver_choice::is_docker(config, settings) {
         return;
     }
     match config.docker_host.parse() {
         Ok(address) => {
-            engine.get_or_init(|| Arc::new(Engine::new(address)));
+            engine.get_or_init(|| Arc::new(DockerProxy::new(address)));
         }
         Err(error) => tracing::error!(error, "failed to parse the address of the Docker Engine"),
     }

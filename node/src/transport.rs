@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use shoal_control::core::Withheld;
+use shoal_control::core::AccessError;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::{Level, NodeId, TaskId, WallTime};
@@ -50,7 +50,7 @@ pub(crate) mod wire;
 pub use self::join_messages::{JOIN_PEERS_MAX, JoinRefusal, JoinReply, JoinRequest, Renewed};
 pub(crate) use event_loop::outdated_message;
 pub use join::{DECISION_TIMEOUT, JoinError, RenewError};
-pub use secret::{Hidden, SecretError};
+pub use secret::{SecretError, SecretKind};
 pub use stream::PeerStream;
 
 use event_loop::Command;
@@ -148,9 +148,9 @@ pub enum TransportEvent {
         /// The task that needs the secret.
         task: TaskId,
         /// The secret that is needed.
-        what: Hidden,
+        what: SecretKind,
         /// Receives the secret or the reason for withholding it.
-        reply: oneshot::Sender<Result<Zeroizing<Vec<u8>>, Withheld>>,
+        reply: oneshot::Sender<Result<Zeroizing<Vec<u8>>, AccessError>>,
     },
     /// A linked node opened a tunnel to a task.
     Tunnel {
@@ -397,7 +397,7 @@ impl TransportHandle {
     }
 
     async fn open(&self, node: NodeId, protocol: libp2p::StreamProtocol) -> io::Result<PeerStream> {
-        let permit = self.shared.opened.try_take(node).ok_or(io::ErrorKind::QuotaExceeded)?;
+        let permit = self.shared.opened.try_acquire(node).ok_or(io::ErrorKind::QuotaExceeded)?;
         let opening = async {
             let link = self.link_to(node).await.ok_or(io::ErrorKind::NotConnected)?;
             let framed = protocols::framed(&protocol, link.level);
@@ -448,7 +448,7 @@ async fn request_decision<T>(
 
 fn send_on(link: &link::Link, message: &PeerMessage, priority: Priority) -> bool {
     // The highest level that a message can have is that of this version.
-    if link.level < Level::OWN && message.level() > link.level {
+    if link.level < Level::CURRENT && message.level() > link.level {
         let node = link.peer.certificate.node;
         tracing::debug!(%node, level = %link.level, "dropped a message that the peer's version cannot read");
         return false;

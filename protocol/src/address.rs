@@ -20,7 +20,7 @@ pub const STANDALONE_MAX: usize = 128;
 /// Upper bound on the quarantined addresses of a network. A released address is not reused at once, so that clients
 /// that cached it do not reach another service. The bound applies to the container addresses of each node, and to the
 /// virtual addresses of the whole network. Beyond it, the oldest are freed at once.
-pub const RESTING_MAX: usize = 32;
+pub const QUARANTINED_MAX: usize = 32;
 
 /// Upper bound on the names by which other containers find a standalone container in a network. Further names are left
 /// out.
@@ -62,7 +62,7 @@ impl Share {
 pub struct Shares {
     /// The shares of each node, from which it gives addresses to its containers.
     pub nodes: BTreeMap<NodeId, Vec<Share>>,
-    /// The virtual address (VIP) of each service, which balances over its tasks. Includes up to [`RESTING_MAX`] removed
+    /// The virtual address (VIP) of each service, which balances over its tasks. Includes up to [`QUARANTINED_MAX`] removed
     /// services whose addresses are still quarantined.
     pub services: BTreeMap<ServiceId, Ipv4Addr>,
 }
@@ -75,7 +75,7 @@ impl Shares {
 
     /// Returns true if an address is in a share of this node, so that no other node may have a container there.
     pub fn is_owner(&self, node: NodeId, address: Ipv4Addr) -> bool {
-        self.of_node(node).iter().any(|share| share.subnet().holds(address))
+        self.of_node(node).iter().any(|share| share.subnet().contains(address))
     }
 }
 

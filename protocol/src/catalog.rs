@@ -52,7 +52,7 @@ impl Proposal {
 
 /// A voter's report of how much of the catalog's history it has.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
-pub struct Report {
+pub struct HistoryReport {
     /// Position of the last write that the state contains; all earlier ones are in it too.
     pub applied: Position,
     /// The write stored on top of that one, which may be decided or not.

@@ -5,7 +5,7 @@
 //!
 //! New fields are only appended, so that nodes of two versions understand each other. Fields that a frame lacks decode
 //! as zero, which has to mean the behaviour from before the field existed. Trailing bytes are fields of a later
-//! version. [`decode`] reports them, because this node would drop them if it wrote the value again; [`decode_known`]
+//! version. [`decode`] reports them, because this node would drop them if it wrote the value again; [`decode_lenient`]
 //! ignores them.
 
 use serde::Serialize;
@@ -47,7 +47,7 @@ pub enum CodecError {
     },
     /// A later version added this kind of message.
     #[error("message number {number} is not known to this version")]
-    Unknown {
+    UnknownVariant {
         /// The number of the kind, from 0.
         number: u32,
     },
@@ -93,7 +93,7 @@ pub fn decode<T: DeserializeOwned>(frame: &[u8]) -> Result<T, CodecError> {
 
 /// Decodes one frame and ignores fields that this version does not know. Use it only for values that this node never
 /// writes back.
-pub fn decode_known<T: DeserializeOwned>(frame: &[u8]) -> Result<T, CodecError> {
+pub fn decode_lenient<T: DeserializeOwned>(frame: &[u8]) -> Result<T, CodecError> {
     decode_with_trailing(frame).map(|(value, _)| value)
 }
 
@@ -110,7 +110,7 @@ fn decode_with_trailing<T: DeserializeOwned>(frame: &[u8]) -> Result<(T, usize),
     match frame.read(config()) {
         Ok(value) => Ok((value, frame.trailing_bytes())),
         Err(error) => Err(match frame.unknown_variant() {
-            Some(number) => CodecError::Unknown { number },
+            Some(number) => CodecError::UnknownVariant { number },
             None => CodecError::Malformed { reason: error.to_string() },
         }),
     }
@@ -174,7 +174,7 @@ mod tests {
     fn fields_that_a_frame_lacks_are_zero() {
         let frame = encode(&first()).unwrap();
         assert_eq!(decode(&frame), Ok(second()));
-        assert_eq!(decode_known(&frame), Ok(second()));
+        assert_eq!(decode_lenient(&frame), Ok(second()));
         let added = encode(&second()).unwrap().len() - frame.len();
         assert_eq!(encode_truncated(added, &second()), Ok(frame), "what older versions read");
     }
@@ -185,7 +185,7 @@ mod tests {
             let frame = encode(&newer).unwrap();
             let bytes = frame.len() - encode(&first()).unwrap().len();
             assert_eq!(decode::<First>(&frame), Err(CodecError::UnknownFields { bytes }));
-            assert_eq!(decode_known(&frame), Ok(first()));
+            assert_eq!(decode_lenient(&frame), Ok(first()));
         }
     }
 
@@ -198,9 +198,12 @@ mod tests {
             (Old::Inner(first()), New::Inner(Box::new(second()))),
         ] {
             assert_eq!(decode(&encode(&old).unwrap()), Ok(new.clone()));
-            assert_eq!(decode_known(&encode(&new).unwrap()), Ok(old));
+            assert_eq!(decode_lenient(&encode(&new).unwrap()), Ok(old));
         }
-        assert_eq!(decode_known::<Old>(&encode(&New::Further(9)).unwrap()), Err(CodecError::Unknown { number: 3 }));
+        assert_eq!(
+            decode_lenient::<Old>(&encode(&New::Further(9)).unwrap()),
+            Err(CodecError::UnknownVariant { number: 3 })
+        );
     }
 
     /// Only whole fields may be missing.

@@ -30,13 +30,13 @@ impl FromStr for DetachKeys {
 
 /// Searches the typed input for the detach keys.
 #[derive(Debug)]
-pub struct Watch {
+pub struct DetachDetector {
     keys: Vec<u8>,
     /// Number of keys of the sequence that were typed last. They are held back until the next key.
     matched: usize,
 }
 
-impl Watch {
+impl DetachDetector {
     /// Returns a detector that has seen no key yet.
     pub fn new(keys: DetachKeys) -> Self {
         Self { keys: keys.0, matched: 0 }
@@ -89,7 +89,7 @@ mod tests {
             ("a,a,b", &[b"aaab"], (b"a", true)),
             ("x", &[b"abx"], (b"ab", true)),
         ] {
-            let mut watch = Watch::new(keys.parse().unwrap());
+            let mut watch = DetachDetector::new(keys.parse().unwrap());
             let mut passed = Vec::new();
             let mut left = false;
             for piece in typed {

@@ -65,7 +65,7 @@ impl Announcement {
         if bytes.len() > DATAGRAM_BYTES_MAX {
             return Err(AnnouncementError::TooLarge { bytes: bytes.len() });
         }
-        let Datagram { node, port, tag } = codec::decode_known(bytes)?;
+        let Datagram { node, port, tag } = codec::decode_lenient(bytes)?;
         let announcement = Self { node, port };
         match announcement.tag(cluster) == tag {
             false => Err(AnnouncementError::Foreign),

@@ -25,16 +25,18 @@ pub use error::KnownError;
 pub use network::{Network, NetworkContainer, NetworkPeer, NetworkService, NetworkTask};
 pub use node::{Description, EngineDescription, ManagerStatus, Node, NodeState, NodeStatus, Plugin, Reachability};
 pub use object::{File, FileBody};
-pub use reachability::{NodeReach, TaskReach};
+pub use reachability::{NodeReachability, TaskReachability};
 pub use service::{Endpoint, JobStatus, Service, ServiceStatus, UpdateStatus, VirtualIp};
 pub use stats::{
     BlockIo, BlockIoStats, ContainerStats, CpuStats, CpuUsage, InterfaceStats, MemoryStats, PidsStats, Throttling,
 };
 pub use swarm::{Info, JoinTokens, LocalNodeState, Peer, Swarm, SwarmInfo, TlsInfo};
-pub use task::{ContainerStatus, Driver, NetworkOfTask, NetworkOfTaskSpec, NetworkPlace, PortStatus, Task, TaskStatus};
+pub use task::{
+    ContainerStatus, Driver, PortStatus, Task, TaskNetwork, TaskNetworkAttachment, TaskNetworkSpec, TaskStatus,
+};
 pub use upgrade::{NodeVersion, Upgrade};
 pub use usage::{NodeUsage, TaskUsage};
-pub use volume::{MoveProgress, NodeVolumes, PlacedVolume};
+pub use volume::{MoveProgress, NodeVolume, NodeVolumes};
 
 /// A header of `exec` and `attach`. In a request it asks for an empty frame after the last output, and in the response
 /// it promises one. Without that frame, a client cannot tell truncated output from complete output.
@@ -107,19 +109,19 @@ pub struct Image {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::json::Zeros;
+    use crate::json::ZeroValues;
 
     #[test]
     fn every_object_deserializes_from_empty_json() {
         // `Zeros::of_type` panics on a type that cannot be read from nothing.
         let all = [
-            Zeros::of_type::<Node>(),
-            Zeros::of_type::<Service>(),
-            Zeros::of_type::<Task>(),
-            Zeros::of_type::<Swarm>(),
-            Zeros::of_type::<Network>(),
-            Zeros::of_type::<File>(),
-            Zeros::of_type::<Info>(),
+            ZeroValues::of_type::<Node>(),
+            ZeroValues::of_type::<Service>(),
+            ZeroValues::of_type::<Task>(),
+            ZeroValues::of_type::<Swarm>(),
+            ZeroValues::of_type::<Network>(),
+            ZeroValues::of_type::<File>(),
+            ZeroValues::of_type::<Info>(),
         ];
         assert!(all.iter().all(|zeros| zeros.names().count() > 5));
     }

@@ -31,7 +31,7 @@ impl Ipv6Subnet {
 
     /// Returns the default block of a network: a /64 of unique local addresses, derived from its identifier. Source:
     /// RFC 4193.
-    pub fn of_network(network: ObjectId) -> Self {
+    pub fn default_for(network: ObjectId) -> Self {
         let hash = Sha256::new().chain_update(b"shoal IPv6 subnet").chain_update(network.0.to_le_bytes()).finalize();
         let mut octets = [0; 16];
         octets[0] = 0xfd;
@@ -50,7 +50,7 @@ impl Ipv6Subnet {
     }
 
     /// Returns true if the address lies in the block.
-    pub fn holds(self, address: Ipv6Addr) -> bool {
+    pub fn contains(self, address: Ipv6Addr) -> bool {
         address.to_bits() & mask(self.prefix) == self.address.to_bits()
     }
 
@@ -66,7 +66,7 @@ impl Ipv6Subnet {
     }
 
     /// Returns the part of the block that belongs to a block of IPv4 addresses.
-    pub fn part(self, subnet: Subnet) -> Self {
+    pub fn map_subnet(self, subnet: Subnet) -> Self {
         Self { address: self.ipv6_of(subnet.host(0)), prefix: Self::PREFIX_MAX + subnet.prefix() }
     }
 }
@@ -120,17 +120,17 @@ mod tests {
         for elsewhere in ["fd00:2::a00:102", "fd00:1::1:a00:102", "fe80::1"] {
             assert_eq!(subnet.ipv4_of(elsewhere.parse().unwrap()), None, "{elsewhere}");
         }
-        let part = subnet.part("10.0.1.0/24".parse().unwrap());
+        let part = subnet.map_subnet("10.0.1.0/24".parse().unwrap());
         assert_eq!(part.to_string(), "fd00:1::a00:100/120");
-        assert!(part.holds(ipv6) && !part.holds("fd00:1::a00:202".parse().unwrap()));
+        assert!(part.contains(ipv6) && !part.contains("fd00:1::a00:202".parse().unwrap()));
     }
 
     #[test]
     fn each_network_has_addresses_of_its_own() {
-        let subnet = Ipv6Subnet::of_network(ObjectId(1));
+        let subnet = Ipv6Subnet::default_for(ObjectId(1));
         assert_eq!(subnet.to_string().parse(), Ok(subnet));
         assert!(subnet.first().is_unique_local() && subnet.prefix() == 64);
-        assert_ne!(subnet, Ipv6Subnet::of_network(ObjectId(2)));
+        assert_ne!(subnet, Ipv6Subnet::default_for(ObjectId(2)));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 
 mod zero_values;
 
-pub use zero_values::Zeros;
+pub use zero_values::ZeroValues;
 
 /// Error of reading JSON as a type: the path of the field and the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,7 +69,7 @@ pub fn take(object: &mut Map<String, Value>, name: &str) -> Option<Value> {
 }
 
 /// Returns the API's word for a variant of an enum; an empty text if it does not serialize to a text.
-pub fn word<T: Serialize>(value: &T) -> String {
+pub fn variant_name<T: Serialize>(value: &T) -> String {
     serde_json::to_value(value).ok().and_then(|word| word.as_str().map(str::to_owned)).unwrap_or_default()
 }
 
@@ -271,12 +271,12 @@ impl<'de> VariantAccess<'de> for UnitVariant {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Unsupported {
     /// True if the client sent something other than a zero value; the request is then refused.
-    pub is_given: bool,
+    pub is_set: bool,
 }
 
 impl<'de> Deserialize<'de> for Unsupported {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Value::deserialize(deserializer).map(|value| Self { is_given: !is_zero(&value) })
+        Value::deserialize(deserializer).map(|value| Self { is_set: !is_zero(&value) })
     }
 }
 
@@ -352,7 +352,7 @@ mod tests {
             ),
             (r#"{"Kind":""}"#, Outer::default()),
             (r#"{"Other":{"a":[],"b":{"c":0}}}"#, Outer::default()),
-            (r#"{"Other":{"a":1}}"#, some(|outer| outer.other.is_given = true)),
+            (r#"{"Other":{"a":1}}"#, some(|outer| outer.other.is_set = true)),
         ] {
             assert_eq!(read::<Outer>(json).as_ref(), Ok(&want), "{json}");
         }

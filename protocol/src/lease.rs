@@ -158,7 +158,7 @@ pub struct Grant {
 
 /// A request to acquire or renew one lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Ask {
+pub struct LeaseRequest {
     /// The requested lease.
     pub lease: LeaseId,
     /// The epoch that the candidate holds if it renews the lease. Otherwise an epoch above all that it knows.
@@ -176,15 +176,15 @@ pub struct Release {
     pub used: bool,
 }
 
-/// A voter's answer to one [`Ask`].
+/// A voter's answer to one [`LeaseRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Answer {
     /// The lease is granted. Its duration counts from before the candidate sent its request.
-    Granted(Ask),
+    Granted(LeaseRequest),
     /// The lease is not granted: this voter has granted `epoch` to `holder`, or the requested epoch is not above it.
     Refused {
         /// The refused request.
-        ask: Ask,
+        ask: LeaseRequest,
         /// The highest epoch that this voter has granted.
         epoch: u64,
         /// The node that this epoch was granted to.
@@ -196,7 +196,7 @@ pub enum Answer {
 
 /// A lease that is free at a voter, or that will soon be free unless its holder renews it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Ending {
+pub struct ExpiringLease {
     /// The lease that ends.
     pub lease: LeaseId,
     /// The highest epoch that the voter has granted; 0 if none.
@@ -210,7 +210,7 @@ pub struct Ending {
 pub enum LeaseMessage {
     /// Requests leases and returns others. With neither, it only asks whether the voter answers and which leases are
     /// free.
-    Ask {
+    Request {
         /// Version of the voter set under which the sender counts majorities.
         voters: SetVersion,
         /// Number of the request. Repeated in the answer; an answer to an unknown round is ignored.
@@ -218,7 +218,7 @@ pub enum LeaseMessage {
         /// Incarnation of the sender. Leases granted to an earlier incarnation do not belong to it.
         incarnation: u64,
         /// Leases to acquire or renew.
-        asks: Vec<Ask>,
+        asks: Vec<LeaseRequest>,
         /// Leases that the sender no longer uses.
         releases: Vec<Release>,
     },
@@ -235,7 +235,7 @@ pub enum LeaseMessage {
         /// At most one answer for each requested lease.
         answers: Vec<Answer>,
         /// Every lease that is free or whose renewal is overdue.
-        ending: Vec<Ending>,
+        ending: Vec<ExpiringLease>,
     },
     /// Tells the receiver that the sender has just returned a lease, so that the receiver can take it.
     Handover {

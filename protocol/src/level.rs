@@ -18,13 +18,13 @@ impl Level {
     pub const FIRST: Level = Level(2);
 
     /// The level of this version, the highest at which it works.
-    pub const OWN: Level = Level(4);
+    pub const CURRENT: Level = Level(4);
 
     /// From this level on, nodes prepare a task's successor while the task still runs (desired state
     /// [`crate::TaskState::Ready`]).
-    pub const PREPARES: Level = Level(3);
+    pub const PREPARED_SUCCESSORS: Level = Level(3);
 
-    /// From this level on, managers grant nodes extra addresses for the quarantine ([`crate::address::RESTING_MAX`]),
+    /// From this level on, managers grant nodes extra addresses for the quarantine ([`crate::address::QUARANTINED_MAX`]),
     /// and nodes report the address ranges that their machines use.
     pub const NETWORKS: Level = Level(3);
 
@@ -104,7 +104,7 @@ mod tests {
     fn the_current_level_matches_the_package_version() {
         assert_eq!(
             Level::from_version(env!("CARGO_PKG_VERSION")),
-            Some(Level::OWN),
+            Some(Level::CURRENT),
             "docs/contributing.md says how they rise"
         );
     }

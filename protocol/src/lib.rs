@@ -21,7 +21,7 @@ pub mod lease;
 pub mod level;
 pub mod lineage;
 pub mod message;
-pub mod natural;
+pub mod natural_sort;
 pub mod object;
 pub mod record;
 pub mod registry_auth;

@@ -46,7 +46,7 @@ impl Lineage {
 
     /// Turns this into the lineage with which a live majority rejects `strays`. Its ID is greater than theirs, so all
     /// nodes follow it.
-    pub fn against(mut self, strays: &BTreeSet<u64>) -> Self {
+    pub fn rejecting(mut self, strays: &BTreeSet<u64>) -> Self {
         let latest = strays.last().map_or(0, |stray| stray >> 20) + 1;
         self.id = self.id.max(latest << 20 | self.id & 0xf_ffff);
         self.former.extend(strays.iter().map(|stray| (*stray, 0)));
@@ -59,24 +59,24 @@ impl Lineage {
     }
 
     /// Returns whether this lineage rejects the lineage `id` as stray.
-    pub fn is_against(&self, id: u64) -> bool {
+    pub fn rejects(&self, id: u64) -> bool {
         self.former.contains(&(id, 0))
     }
 
     /// Returns whether a live majority started this lineage to reject a stray one, rather than an operator after the
     /// loss of the quorum.
-    pub fn is_of_majority(&self) -> bool {
+    pub fn is_started_by_majority(&self) -> bool {
         self.former.last().is_some_and(|(_, index)| *index == 0)
     }
 
     /// Returns whether the live majority of the lineage `id` started this lineage or one of its ancestors.
-    pub fn has_majority_of(&self, id: u64) -> bool {
+    pub fn continues_majority_of(&self, id: u64) -> bool {
         self.former.windows(2).any(|pair| pair[0].0 == id && pair[0].1 > 0 && pair[1].1 == 0)
     }
 
     /// Returns the index of the last write that this lineage has in common with another one, where `None` is the state
     /// before the first recovery; 0 if they have none in common.
-    pub fn shares_with(&self, other: Option<&Self>) -> u64 {
+    pub fn last_common_index(&self, other: Option<&Self>) -> u64 {
         let (id, former) = other.map_or((0, [].as_slice()), |other| (other.id, other.former.as_slice()));
         let taken = self.former.iter().rev().filter(|(_, index)| *index > 0);
         let mut common = taken.filter_map(|&(common, index)| {
@@ -98,12 +98,12 @@ mod tests {
         let one = after(None, 10, 100);
         let other = after(None, 12, 200);
         assert!(other.id > one.id);
-        assert_eq!((one.shares_with(None), other.shares_with(None)), (10, 12));
-        assert_eq!((one.shares_with(Some(&other)), other.shares_with(Some(&one))), (10, 10));
+        assert_eq!((one.last_common_index(None), other.last_common_index(None)), (10, 12));
+        assert_eq!((one.last_common_index(Some(&other)), other.last_common_index(Some(&one))), (10, 10));
         let later = after(Some(&one), 30, 50);
         assert!(later.id > one.id, "also where a clock was set back");
         assert_eq!(
-            (later.shares_with(Some(&one)), later.shares_with(None), later.shares_with(Some(&other))),
+            (later.last_common_index(Some(&one)), later.last_common_index(None), later.last_common_index(Some(&other))),
             (30, 10, 10)
         );
     }
@@ -114,15 +114,21 @@ mod tests {
         let after = |last: Option<&Lineage>, index, at| Lineage::after(last, index, NodeId(1), (now(at), now(at)), 5);
         let stray = after(None, 10, 900);
         let legitimate = after(None, 10, 100);
-        let answer = after(None, 12, 100).against(&BTreeSet::from([stray.id]));
+        let answer = after(None, 12, 100).rejecting(&BTreeSet::from([stray.id]));
         assert!(answer.id > stray.id, "also where a clock was ahead");
-        assert!(answer.is_against(stray.id) && !answer.is_against(0) && !stray.is_against(0));
-        assert!(answer.is_of_majority() && !stray.is_of_majority());
-        assert!(answer.has_majority_of(0) && !answer.has_majority_of(stray.id) && !legitimate.has_majority_of(0));
-        assert_eq!((answer.shares_with(Some(&stray)), answer.shares_with(None)), (10, 12));
+        assert!(answer.rejects(stray.id) && !answer.rejects(0) && !stray.rejects(0));
+        assert!(answer.is_started_by_majority() && !stray.is_started_by_majority());
+        assert!(
+            answer.continues_majority_of(0)
+                && !answer.continues_majority_of(stray.id)
+                && !legitimate.continues_majority_of(0)
+        );
+        assert_eq!((answer.last_common_index(Some(&stray)), answer.last_common_index(None)), (10, 12));
         // A manager of it is recovered later.
         let next = after(Some(&answer), 40, 1_000);
-        assert!(next.has_majority_of(0) && !next.has_majority_of(answer.id) && !next.is_of_majority());
-        assert_eq!((next.shares_with(Some(&answer)), next.shares_with(Some(&stray))), (40, 10));
+        assert!(
+            next.continues_majority_of(0) && !next.continues_majority_of(answer.id) && !next.is_started_by_majority()
+        );
+        assert_eq!((next.last_common_index(Some(&answer)), next.last_common_index(Some(&stray))), (40, 10));
     }
 }

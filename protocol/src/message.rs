@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::catalog::{Ballot, Position, Proposal, Report, RequestNumber};
+use crate::catalog::{Ballot, HistoryReport, Position, Proposal, RequestNumber};
 use crate::codec::{self, CodecError};
 use crate::id::NodeId;
 use crate::lease::{LeaseId, LeaseMessage, SetVersion};
@@ -109,7 +109,7 @@ pub enum PeerMessage {
         held: Vec<(Key, Stamp)>,
     },
     /// Announces that the sender is about to stop.
-    Farewell {
+    Departure {
         /// True if it will be back within 30 s and keeps its tasks; false if it leaves the cluster.
         restarting: bool,
     },
@@ -126,16 +126,16 @@ pub enum PeerMessage {
     },
     /// Asks how much of the catalog's history the receiver has. Sent by a new holder of the catalog lease to the voters
     /// that granted it, and by a new voter to the voters that were replaced.
-    ReportWanted {
+    ReportRequest {
         /// Number of the request, repeated in the answer.
         round: u64,
     },
-    /// The answer to [`PeerMessage::ReportWanted`].
+    /// The answer to [`PeerMessage::ReportRequest`].
     Reported {
         /// Number of the request.
         round: u64,
         /// The sender's last applied write and its pending proposal.
-        report: Report,
+        report: HistoryReport,
     },
     /// Tells a node of a large cluster that another one, which the sender watches closely, has fallen silent.
     Silent {
@@ -225,9 +225,9 @@ impl PeerMessage {
             | Self::Appended(_)
             | Self::Probe { .. }
             | Self::Probed { .. }
-            | Self::Farewell { .. }
+            | Self::Departure { .. }
             | Self::Removed
-            | Self::ReportWanted { .. } => Level::FIRST,
+            | Self::ReportRequest { .. } => Level::FIRST,
         }
     }
 }
@@ -314,6 +314,6 @@ mod tests {
         let ping = PeerMessage::Ping { digest: 5, clock: WallTime(7) };
         assert_eq!(ping.encode(Level::FIRST).unwrap(), [codec::VERSION, 0, 5]);
         assert_eq!(codec::decode(&[codec::VERSION, 0, 5]), Ok(PeerMessage::Ping { digest: 5, clock: WallTime(0) }));
-        assert_eq!(codec::decode(&ping.encode(Level::OWN).unwrap()), Ok(ping));
+        assert_eq!(codec::decode(&ping.encode(Level::CURRENT).unwrap()), Ok(ping));
     }
 }

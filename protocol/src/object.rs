@@ -137,14 +137,14 @@ impl FileSpec {
     /// Parses a spec from a user. Refuses malformed, invalid and unsupported ones; the error texts follow SwarmKit's.
     pub fn parse(kind: Kind, json: &str) -> Result<Self, SpecError> {
         let spec = Self::read(json)?;
-        if spec.driver.is_given {
+        if spec.driver.is_set {
             return unsupported(&format!("drivers of {}s are", kind.name()));
         }
         if let Some(Templating { name, options }) = &spec.templating {
             if !["", TEMPLATE_DRIVER].contains(&name.as_str()) {
                 return unsupported(&format!("the template driver '{name}' is"));
             }
-            if options.is_given {
+            if options.is_set {
                 return unsupported("options of the template driver are");
             }
         }

@@ -75,10 +75,10 @@ pub struct ServiceSpec {
     pub task_template: TaskTemplate,
     /// Kind of service and number of tasks.
     pub mode: Mode,
-    /// Policy for updates; `None` means [`UpdateConfig::of_swarm`].
+    /// Policy for updates; `None` means [`UpdateConfig::swarm_default`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update_config: Option<UpdateConfig>,
-    /// Policy for rollbacks; `None` means [`UpdateConfig::of_swarm`].
+    /// Policy for rollbacks; `None` means [`UpdateConfig::swarm_default`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollback_config: Option<UpdateConfig>,
     /// Networks, in the place where older clients name them; see [`ServiceSpec::networks`].
@@ -120,12 +120,12 @@ impl ServiceSpec {
 
     /// Returns the policy for updates.
     pub fn update_policy(&self) -> UpdateConfig {
-        self.update_config.as_ref().map_or_else(UpdateConfig::of_swarm, UpdateConfig::normal)
+        self.update_config.as_ref().map_or_else(UpdateConfig::swarm_default, UpdateConfig::with_defaults)
     }
 
     /// Returns the policy for rollbacks.
     pub fn rollback_policy(&self) -> UpdateConfig {
-        self.rollback_config.as_ref().map_or_else(UpdateConfig::of_swarm, UpdateConfig::normal)
+        self.rollback_config.as_ref().map_or_else(UpdateConfig::swarm_default, UpdateConfig::with_defaults)
     }
 }
 
@@ -205,13 +205,13 @@ impl NodeNetwork {
 impl TaskTemplate {
     /// Returns the predefined network that tasks are attached to.
     pub fn node_network(&self) -> NodeNetwork {
-        NodeNetwork::among(&self.networks)
+        NodeNetwork::from_attachments(&self.networks)
     }
 }
 
 impl NodeNetwork {
     /// Returns the predefined network among these attachments; `bridge` if they name none.
-    pub fn among(networks: &[NetworkAttachment]) -> Self {
+    pub fn from_attachments(networks: &[NetworkAttachment]) -> Self {
         networks.iter().find_map(|network| NodeNetwork::named(&network.target)).unwrap_or_default()
     }
 }

@@ -37,7 +37,7 @@ impl Subnet {
     }
 
     /// Returns true if the address lies in the block.
-    pub fn holds(self, address: Ipv4Addr) -> bool {
+    pub fn contains(self, address: Ipv4Addr) -> bool {
         Self::new(address, self.prefix) == self
     }
 
@@ -105,8 +105,8 @@ mod tests {
         assert_eq!(subnet("0.0.0.0/0").to_string(), "0.0.0.0/0");
         assert!(subnet("10.0.0.0/8").overlaps(subnet("10.212.3.0/24")));
         assert!(
-            subnet("10.0.0.0/24").holds(Ipv4Addr::new(10, 0, 0, 9))
-                && !subnet("10.0.0.0/24").holds(Ipv4Addr::new(10, 0, 1, 9))
+            subnet("10.0.0.0/24").contains(Ipv4Addr::new(10, 0, 0, 9))
+                && !subnet("10.0.0.0/24").contains(Ipv4Addr::new(10, 0, 1, 9))
         );
         assert!(!subnet("10.212.2.0/24").overlaps(subnet("10.212.3.0/24")));
     }

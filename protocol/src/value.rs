@@ -89,17 +89,17 @@ pub enum ValueError {
 
 impl Value {
     /// Decodes the body of a record; `None` for a tombstone.
-    pub fn open(record: &Record) -> Result<Option<Self>, ValueError> {
+    pub fn from_record(record: &Record) -> Result<Option<Self>, ValueError> {
         let Some(body) = &record.body else {
             return Ok(None); // a tombstone means the same in every schema
         };
-        Self::read(&record.key, record.schema, body).map(Some)
+        Self::decode(&record.key, record.schema, body).map(Some)
     }
 
     /// Decodes a body that belongs to `key`. Fields that a newer version added are ignored in statuses, because only
     /// their own node writes them. In other records they are an error, since this node would drop them when it updates
     /// the record.
-    pub fn read(key: &Key, schema: u16, body: &[u8]) -> Result<Self, ValueError> {
+    pub fn decode(key: &Key, schema: u16, body: &[u8]) -> Result<Self, ValueError> {
         if schema != SCHEMA {
             return Err(ValueError::Schema(schema));
         }
@@ -111,13 +111,13 @@ impl Value {
             Key::Service(_) => Self::Service(codec::decode(body)?),
             Key::Progress(_) => Self::Progress(codec::decode(body)?),
             Key::Slot(..) => Self::Slot(codec::decode(body)?),
-            Key::NodeStatus(_) => Self::NodeStatus(codec::decode_known(body)?),
-            Key::TaskStatus(..) => Self::TaskReport(codec::decode_known(body)?),
+            Key::NodeStatus(_) => Self::NodeStatus(codec::decode_lenient(body)?),
+            Key::TaskStatus(..) => Self::TaskReport(codec::decode_lenient(body)?),
             Key::Object(..) => Self::Object(codec::decode(body)?),
             Key::Requests(_) => Self::Requests(codec::decode(body)?),
             Key::Lineage => Self::Lineage(codec::decode(body)?),
             Key::Shares(_) => Self::Shares(codec::decode(body)?),
-            Key::Demand(_) => Self::Demand(codec::decode_known(body)?),
+            Key::Demand(_) => Self::Demand(codec::decode_lenient(body)?),
             Key::Other { .. } if *key == Key::LEVEL => Self::Level(codec::decode(body)?),
             Key::Other { .. } if key.template_of().is_some() => Self::Template(codec::decode(body)?),
             Key::Other { tag, .. } => return Err(ValueError::Kind(*tag)),
@@ -171,7 +171,7 @@ impl Value {
 
     /// Encodes the value as the body of a record. Fields that were added after version 0.1 are left out while they are
     /// zero, because that version refuses them.
-    pub fn seal(&self) -> Result<Vec<u8>, CodecError> {
+    pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
         match self {
             Self::Cluster(value) => codec::encode_truncated(usize::from(value.shown.is_empty()), value),
             Self::Voters(value) => codec::encode(value),
@@ -297,7 +297,7 @@ impl RequestLog {
     }
 
     /// Returns true if the node no longer waits for a request, which must then not be carried out.
-    pub fn is_over(&self, request: &RequestNumber) -> bool {
+    pub fn is_abandoned(&self, request: &RequestNumber) -> bool {
         (request.incarnation, request.number) < (self.incarnation, self.waits_from)
     }
 }
@@ -488,7 +488,7 @@ mod tests {
     use super::*;
 
     fn read(key: Key, value: &Value) -> Result<Value, ValueError> {
-        Value::read(&key, SCHEMA, &value.seal().unwrap())
+        Value::decode(&key, SCHEMA, &value.encode().unwrap())
     }
 
     #[test]
@@ -532,9 +532,9 @@ mod tests {
             schema: SCHEMA + 1,
             body: Some(Vec::new()),
         };
-        assert_eq!(Value::open(&record), Err(ValueError::Schema(SCHEMA + 1)));
+        assert_eq!(Value::from_record(&record), Err(ValueError::Schema(SCHEMA + 1)));
         record.body = None;
-        assert_eq!(Value::open(&record), Ok(None));
+        assert_eq!(Value::from_record(&record), Ok(None));
     }
 }
 
@@ -558,18 +558,18 @@ mod round_trip {
             update: None,
         };
         let want = [codec::VERSION, 1, 1, 2, 2, b'{', b'}', 0, 0, 0, 0, 0];
-        assert_eq!(Value::Service(service).seal().unwrap(), want);
+        assert_eq!(Value::Service(service).encode().unwrap(), want);
         let cluster = ClusterObject::first(crate::ClusterId(1), NodeId(1), String::new(), Vec::new(), WallTime(0));
         let whole = codec::encode(&cluster).unwrap();
-        assert_eq!(Value::Cluster(cluster).seal().unwrap(), whole[..whole.len() - 1]);
+        assert_eq!(Value::Cluster(cluster).encode().unwrap(), whole[..whole.len() - 1]);
     }
 
     #[test]
     fn fields_of_a_later_version_are_ignored_only_in_statuses() {
         let read = |key: Key, value: &Value| {
-            let mut body = value.seal().unwrap();
+            let mut body = value.encode().unwrap();
             body.extend([3, b'n', b'e', b'w']);
-            Value::read(&key, SCHEMA, &body)
+            Value::decode(&key, SCHEMA, &body)
         };
         let strays = BTreeSet::from([7]); // the last field is there only if it says something
         let status = NodeStatus { hostname: "n1".to_owned(), strays, ..NodeStatus::default() };
@@ -580,7 +580,7 @@ mod round_trip {
         assert_eq!(read(Key::Claim(LeaseId(3)), &claim), later);
         assert_eq!(read(Key::LEVEL, &Value::Level(Level(3))), later);
         let unknown = Key::Other { tag: 99, about: 0, part: 0 };
-        assert_eq!(Value::read(&unknown, SCHEMA, &[codec::VERSION]), Err(ValueError::Kind(99)));
+        assert_eq!(Value::decode(&unknown, SCHEMA, &[codec::VERSION]), Err(ValueError::Kind(99)));
     }
 
     #[test]
@@ -626,8 +626,8 @@ mod round_trip {
             (Key::NodeStatus(NodeId(2)), Value::NodeStatus(NodeStatus { generic, ..NodeStatus::default() })),
             (Key::NodeStatus(NodeId(3)), Value::NodeStatus(NodeStatus { ranges, ..NodeStatus::default() })),
         ] {
-            let body = value.seal().unwrap();
-            assert_eq!(Value::read(&key, SCHEMA, &body), Ok(value), "{key:?}");
+            let body = value.encode().unwrap();
+            assert_eq!(Value::decode(&key, SCHEMA, &body), Ok(value), "{key:?}");
         }
     }
 }

@@ -75,7 +75,7 @@ pub enum Write {
     },
     /// Drains a node because its daemon is about to stop, or ends that drain. A drain that an operator asked for is
     /// kept.
-    StepAside {
+    DrainForShutdown {
         /// Identifier of the node.
         id: NodeId,
         /// False to drain the node, true to end the drain because the node is back.
@@ -175,7 +175,7 @@ impl Write {
             | Self::ResealCredentials { .. }
             | Self::RemoveService { .. }
             | Self::AdmitNode { .. }
-            | Self::StepAside { .. }
+            | Self::DrainForShutdown { .. }
             | Self::RemoveNode { .. }
             | Self::ResealSecret { .. }
             | Self::RemoveObject { .. }
@@ -209,7 +209,7 @@ impl Write {
             }
             Self::RemoveService { .. }
             | Self::AdmitNode { .. }
-            | Self::StepAside { .. }
+            | Self::DrainForShutdown { .. }
             | Self::RemoveNode { .. }
             | Self::RemoveObject { .. }
             | Self::RaiseLevel { .. } => 0,

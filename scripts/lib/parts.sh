@@ -39,7 +39,7 @@ PURE='package(/^shoal-(protocol|control|identity|sim)$/)'
 # Tests that take several seconds each. They are not ignored, so plain Cargo runs them, but 'scripts/test quick' does not.
 SLOW='(package(shoal-sim) & test(/^(clocks|recovery|stars|storms|updates|writes)::/))
   | test(/::(model|laws|forgetful|hostile|throughput)::|^moves::tests::|^tests::clocks::/)
-  | test(/whatever_goes_wrong|nodes_hear_of_each_other|a_silent_peer_is_down/)'
+  | test(/whatever_goes_wrong|addresses_spread_to_all_nodes|a_silent_peer_is_down/)'
 DATABASES=(databases postgresql-15 postgresql-client-15 redis-server redis-tools)
 OLDER_RELEASE=147022e
 
@@ -229,7 +229,7 @@ run_docker() {
   stage 'Docker Engine' scripts/engine up "$scratch/engine"
   export SHOAL_TEST_DOCKER_HOST=unix://$scratch/engine/docker.sock
   run_claimed
-  stage 'pulls beside the engine' nextest --workspace --run-ignored all registries_give_this_node_what_they_give_docker
+  stage 'pulls beside the engine' nextest --workspace --run-ignored all pulls_have_the_same_results_as_with_docker
 }
 
 part docker-clusters 25 'real clusters with the docker driver' node/containers/src/docker tests/tests/e2e/import

@@ -57,12 +57,12 @@ pub(crate) struct TlsFiles {
     /// Certificate authority that must have signed the daemon's certificate; `None` accepts any certificate.
     pub(crate) ca: Option<PathBuf>,
     /// Certificate and private key of this client.
-    pub(crate) pair: Pair,
+    pub(crate) pair: KeyPair,
 }
 
 /// The paths of a certificate and its private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Pair {
+pub(crate) struct KeyPair {
     pub(crate) cert: PathBuf,
     pub(crate) key: PathBuf,
     /// True if the user named at least one of the files, which then must exist.
@@ -152,7 +152,7 @@ impl TargetArgs {
         let or = |file: &Option<PathBuf>, name: &str| file.clone().unwrap_or_else(|| directory.join(name));
         Ok(Some(TlsFiles {
             ca: verify.then(|| or(&self.tlscacert, "ca.pem")),
-            pair: Pair {
+            pair: KeyPair {
                 cert: or(&self.tlscert, "cert.pem"),
                 key: or(&self.tlskey, "key.pem"),
                 named: self.tlscert.is_some() || self.tlskey.is_some(),

@@ -9,7 +9,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{AlertDescription, CertificateError, ClientConfig, InvalidMessage, RootCertStore};
 use shoal_tls::{NoVerifier, client_builder, find_error, with_http1};
 
-use super::target::{Pair, TlsFiles};
+use super::target::{KeyPair, TlsFiles};
 use crate::error::CliError;
 
 /// Upper bound on the size of a certificate or key file.
@@ -42,7 +42,7 @@ pub(super) fn config(files: &TlsFiles) -> Result<ClientConfig, CliError> {
 }
 
 /// Reads this client's certificate and key; `None` if the user named none and the default files do not exist.
-fn read_key_pair(pair: &Pair) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, CliError> {
+fn read_key_pair(pair: &KeyPair) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, CliError> {
     let exists = |path: &Path| path.try_exists().unwrap_or(true);
     if !pair.named && !exists(&pair.cert) && !exists(&pair.key) {
         return Ok(None);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use shoal_protocol::docker_api::{NodeUsage, TaskUsage};
-use shoal_protocol::natural::Natural;
+use shoal_protocol::natural_sort::Natural;
 use shoal_protocol::units::{bytes_size, human_size};
 use tokio::time::{MissedTickBehavior, interval};
 

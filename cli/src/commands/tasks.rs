@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{Service, Task};
-use shoal_protocol::natural::Natural;
+use shoal_protocol::natural_sort::Natural;
 use shoal_protocol::spec::PublishMode;
 
 use crate::client::Client;

@@ -9,8 +9,8 @@ mod prune;
 mod rm;
 
 use clap::Subcommand;
-use shoal_protocol::docker_api::{NodeVolumes, PlacedVolume};
-use shoal_protocol::natural::sort_by_name;
+use shoal_protocol::docker_api::{NodeVolume, NodeVolumes};
+use shoal_protocol::natural_sort::sort_by_name;
 
 use crate::client::{Client, escape};
 use crate::error::CliError;
@@ -82,7 +82,7 @@ fn path(name: &str, what: &str, node: &str) -> String {
 }
 
 /// Returns the volume of a name with its node. Fails if no node or more than one has such a volume.
-fn find<'a>(nodes: &'a [NodeVolumes], name: &str) -> Result<(&'a NodeVolumes, &'a PlacedVolume), CliError> {
+fn find<'a>(nodes: &'a [NodeVolumes], name: &str) -> Result<(&'a NodeVolumes, &'a NodeVolume), CliError> {
     let all = nodes.iter().flat_map(|node| node.volumes.iter().map(move |volume| (node, volume)));
     let found: Vec<_> = all.filter(|(_, volume)| volume.name == name).collect();
     match found[..] {
@@ -106,7 +106,7 @@ mod tests {
     fn a_volume_is_found_if_there_is_one_of_its_name() {
         let node = |hostname: &str, names: &[&str]| NodeVolumes {
             hostname: hostname.to_owned(),
-            volumes: names.iter().map(|name| PlacedVolume { name: (*name).to_owned(), ..Default::default() }).collect(),
+            volumes: names.iter().map(|name| NodeVolume { name: (*name).to_owned(), ..Default::default() }).collect(),
             ..NodeVolumes::default()
         };
         let nodes = [node("n1", &["a", "b"]), node("n2", &["b"])];

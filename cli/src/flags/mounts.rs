@@ -49,7 +49,7 @@ impl FromStr for MountFlag {
 }
 
 /// Marks an unsupported option as given.
-const GIVEN: Unsupported = Unsupported { is_given: true };
+const GIVEN: Unsupported = Unsupported { is_set: true };
 
 fn read_field(mount: &mut Mount, field: &str, key: &str, value: Option<&str>) -> Result<(), String> {
     let invalid = || format!("invalid value for {key}: {}", value.unwrap_or_default());

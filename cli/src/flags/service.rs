@@ -9,7 +9,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_protocol::json;
-use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, PATIENCE, RESCHEDULE, WAIT};
+use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, RESCHEDULE, TIMEOUT_LABEL, WAIT};
 use shoal_protocol::spec::{
     ContainerSpec, EndpointMode, FailureAction, ModeKind, PortConfig, PortSettings, PublishedPort,
     RESTART_DELAY_NANOS_DEFAULT, RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig, UpdateOrder,
@@ -171,7 +171,7 @@ impl PolicyFlags {
         if self == Self::default() {
             return;
         }
-        let policy = policy.get_or_insert_with(UpdateConfig::of_swarm);
+        let policy = policy.get_or_insert_with(UpdateConfig::swarm_default);
         set(&mut policy.parallelism, self.parallelism);
         set(&mut policy.delay, self.delay.map(|delay| delay.0));
         set(&mut policy.failure_action, self.failure_action);
@@ -261,11 +261,11 @@ impl SpecArgs {
         if let Some(policy) = &self.on_node_loss {
             labels.insert(ON_NODE_LOSS.to_owned(), policy.clone());
             if policy == WAIT {
-                labels.remove(PATIENCE); // the old value has no effect with this policy
+                labels.remove(TIMEOUT_LABEL); // the old value has no effect with this policy
             }
         }
         if let Some(patience) = self.patience {
-            labels.insert(PATIENCE.to_owned(), go_duration(patience.0));
+            labels.insert(TIMEOUT_LABEL.to_owned(), go_duration(patience.0));
         }
     }
 

@@ -6,7 +6,7 @@ use shoal_protocol::docker_api::{Node, Service, Task};
 use shoal_protocol::spec::{LABEL_STACK, PublishMode};
 
 use shoal_protocol::TaskState;
-use shoal_protocol::json::word;
+use shoal_protocol::json::variant_name;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::units::{bytes_size, cpus, human_size};
 use shoal_protocol::value::UpdateState;
@@ -188,9 +188,9 @@ impl Source<'_> {
 
     fn node(&self, node: &Node, running: usize) -> Row {
         let seen = self.snapshot.status.nodes.iter().find(|seen| seen.id == node.id);
-        let state = seen.map_or_else(|| word(&node.status.state), |seen| seen.state.clone());
+        let state = seen.map_or_else(|| variant_name(&node.status.state), |seen| seen.state.clone());
         let manager = node.manager_status.as_ref().map_or_else(String::new, |manager| {
-            if manager.leader { "Leader".to_owned() } else { capital(&word(&manager.reachability)) }
+            if manager.leader { "Leader".to_owned() } else { capital(&variant_name(&manager.reachability)) }
         });
         let availability = node.spec.availability;
         let availability_tone = if availability == Availability::Active { Tone::Plain } else { Tone::Busy };
@@ -201,7 +201,7 @@ impl Source<'_> {
             [
                 plain(format!("{}{own}", self.snapshot.hostname(&node.id))),
                 toned(capital(&state), node_tone(&state)),
-                toned(capital(&word(&availability)), availability_tone),
+                toned(capital(&variant_name(&availability)), availability_tone),
                 plain(manager),
                 plain(running),
                 plain(self.snapshot.status.held_by(&node.id)),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 use shoal_protocol::docker_api::{Node, Service, Task};
-use shoal_protocol::natural::sort_by_name;
+use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::spec::LABEL_STACK;
 
 use crate::commands::tasks::sort_key;

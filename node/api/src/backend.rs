@@ -7,15 +7,15 @@ use async_trait::async_trait;
 use axum::extract::Request;
 use axum::response::Response;
 use futures::stream::BoxStream;
-use shoal_containers::driver::exec::{Launched, Program};
+use shoal_containers::driver::container_manager::ContainerManager;
+use shoal_containers::driver::exec::{ExecProcess, Program};
 use shoal_containers::driver::inventory::Inventory;
-use shoal_containers::driver::keeper::Keeper;
 use shoal_containers::driver::volumes::Volumes;
 use shoal_containers::driver::{DriverError, ImageInfo, LogLine, LogQuery, Processes, RemovedImage};
 use shoal_containers::moves::Moves;
 use shoal_control::overlay::Attachment;
 use shoal_identity::{Backup, Purpose, UnlockKey};
-use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReach};
+use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::ClusterSettings;
 use shoal_protocol::spec::Availability;
@@ -27,7 +27,7 @@ use tokio::io::AsyncRead;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-use crate::{ApiError, Engine, Hub, Snapshot, SnapshotQuery, StatusReport};
+use crate::{ApiError, DockerProxy, EventBus, Snapshot, SnapshotQuery, StatusReport};
 
 /// All operations that the API needs from its node.
 pub trait Backend:
@@ -70,7 +70,7 @@ pub trait SystemBackend {
     fn waiting_for(&self) -> Option<String>;
 
     /// Returns the bus to which this node publishes its events.
-    fn events(&self) -> Arc<Hub>;
+    fn events(&self) -> Arc<EventBus>;
 
     /// Returns the current time.
     fn now(&self) -> WallTime;
@@ -95,7 +95,7 @@ pub trait SnapshotBackend {
 pub trait ProxyBackend {
     /// Returns the Docker Engine that runs this node's containers; `None` if there is none, or the driver is not chosen
     /// yet.
-    fn engine(&self) -> Option<Arc<Engine>>;
+    fn engine(&self) -> Option<Arc<DockerProxy>>;
 
     /// Sends a request to the API of another node. Returns as soon as the response begins.
     async fn forward(&self, node: NodeId, request: Request) -> Result<Response, ApiError>;
@@ -114,10 +114,10 @@ pub trait SwarmBackend {
     async fn secret_equals(&self, id: ObjectId, data: Zeroizing<Vec<u8>>) -> Result<bool, WriteError>;
 
     /// Creates a new cluster with this node as its only member.
-    async fn init(&self, options: Founding) -> Result<(), ApiError>;
+    async fn init(&self, options: InitOptions) -> Result<(), ApiError>;
 
     /// Joins an existing cluster.
-    async fn join(&self, options: Joining) -> Result<(), ApiError>;
+    async fn join(&self, options: JoinOptions) -> Result<(), ApiError>;
 
     /// Leaves the cluster and stops this node's tasks.
     async fn leave(&self, force: bool) -> Result<(), ApiError>;
@@ -132,7 +132,7 @@ pub trait SwarmBackend {
     async fn join_tokens(&self) -> Result<JoinTokens, ApiError>;
 
     /// Replaces join tokens, keys or settings. `version` is the index of the cluster object that the caller read.
-    async fn rotate(&self, update: Rotation, version: u64) -> Result<Written, WriteError>;
+    async fn rotate(&self, update: ClusterUpdate, version: u64) -> Result<Written, WriteError>;
 }
 
 /// The containers, images, volumes and network addresses of this node.
@@ -142,10 +142,10 @@ pub trait LocalBackend {
     async fn inventory(&self) -> Result<Arc<dyn Inventory>, ApiError>;
 
     /// Returns the manager of standalone containers of the embedded driver. Fails outside a cluster.
-    async fn container_manager(&self) -> Result<Arc<dyn Keeper>, ApiError>;
+    async fn container_manager(&self) -> Result<Arc<dyn ContainerManager>, ApiError>;
 
     /// Starts an exec process in the container of a task of this node; returns once it is running.
-    async fn execute(&self, task: TaskId, program: &Program) -> Result<Launched, DriverError>;
+    async fn execute(&self, task: TaskId, program: &Program) -> Result<ExecProcess, DriverError>;
 
     /// Returns the resource usage of the container of a task of this node.
     async fn stats(&self, task: TaskId) -> Result<ContainerStats, DriverError>;
@@ -170,7 +170,7 @@ pub trait LocalBackend {
 
     /// Reserves an address in each of these networks, for one minute, for a container that is about to be connected to
     /// them.
-    async fn reserve_addresses(&self, networks: BTreeSet<ObjectId>) -> Result<Reserved, ApiError>;
+    async fn reserve_addresses(&self, networks: BTreeSet<ObjectId>) -> Result<AddressReservation, ApiError>;
 
     /// Releases the addresses that were reserved for a container that was not connected after all.
     async fn release_addresses(&self, id: TaskId);
@@ -205,7 +205,7 @@ pub trait ShoalBackend {
 
     /// Checks how this node's containers reach the tasks of a service, or of all services for `None`, through their
     /// shared networks.
-    async fn check_networks(&self, service: Option<String>) -> Result<Vec<TaskReach>, ApiError>;
+    async fn check_networks(&self, service: Option<String>) -> Result<Vec<TaskReachability>, ApiError>;
 }
 
 /// The lines of a task's output, oldest first.
@@ -213,7 +213,7 @@ pub type LogLines = BoxStream<'static, Result<LogLine, DriverError>>;
 
 /// The secrets and settings of the cluster that a user wants to replace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Rotation {
+pub struct ClusterUpdate {
     /// The roles whose join tokens are replaced.
     pub tokens: Vec<Role>,
     /// True to replace the root certificate, the managers' key and both join tokens.
@@ -230,7 +230,7 @@ pub struct Rotation {
 /// Addresses as the user gave them, in Docker's syntax: an IP address or a network interface, with or without a port.
 /// Empty if not given.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct GivenAddresses {
+pub struct AddressOptions {
     /// Address to listen on for other nodes.
     pub listen: String,
     /// Address to advertise to other nodes.
@@ -239,7 +239,7 @@ pub struct GivenAddresses {
 
 /// The parameters of a new cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Founding {
+pub struct InitOptions {
     /// The cluster's first settings.
     pub settings: ClusterSettings,
     /// Settings that are only displayed, as in [`shoal_protocol::value::ClusterObject::shown`].
@@ -247,12 +247,12 @@ pub struct Founding {
     /// Whether this node accepts tasks.
     pub availability: Availability,
     /// The addresses of this node that the user gave.
-    pub addresses: GivenAddresses,
+    pub addresses: AddressOptions,
 }
 
 /// The parameters with which this node joins a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Joining {
+pub struct JoinOptions {
     /// Addresses of members, as `HOST:PORT`; one that answers is enough.
     pub seeds: Vec<String>,
     /// The join token.
@@ -260,16 +260,16 @@ pub struct Joining {
     /// Whether this node accepts tasks.
     pub availability: Availability,
     /// The addresses of this node that the user gave.
-    pub addresses: GivenAddresses,
+    pub addresses: AddressOptions,
 }
 
 /// Addresses in networks that are reserved for a container which is about to be connected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reserved {
+pub struct AddressReservation {
     /// Identifies the reservation; stands in for a task's identifier.
     pub id: TaskId,
     /// The node that reserved the addresses: this one.
     pub node: NodeId,
     /// One attachment for each network, with the name by which the engine knows that network.
-    pub places: Vec<(Attachment, String)>,
+    pub attachments: Vec<(Attachment, String)>,
 }

@@ -23,7 +23,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use shoal_control::quota::Limits;
-use shoal_network::room::{Place, Room};
+use shoal_network::fair_semaphore::{FairSemaphore, Permit};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::task::AbortOnDropHandle;
@@ -38,7 +38,7 @@ pub mod routing;
 
 /// Limits on concurrent requests to the engine, streaming ones included: in total, per remote client, and a reserve
 /// that no single user can take. Further requests get status 503.
-pub(super) const REQUEST_LIMITS: Limits = Limits { total: 256, each: 64, own: 64 };
+pub(super) const REQUEST_LIMITS: Limits = Limits { total: 256, per_source: 64, local_reserve: 64 };
 /// Timeout for connecting. The response itself has no timeout, because `docker stop -t 600` has to work.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the node's own queries to the engine.
@@ -95,9 +95,9 @@ pub(super) struct EngineVersion {
 }
 
 /// The client that forwards requests to a Docker Engine.
-pub struct Engine {
+pub struct DockerProxy {
     address: Address,
-    permits: Room<QuotaKey>,
+    permits: FairSemaphore<QuotaKey>,
     /// The last reported version, and the time of the last ping.
     version: Mutex<(Option<EngineVersion>, Option<Instant>)>,
 }
@@ -107,14 +107,14 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 type Io = TokioIo<Box<dyn Stream>>;
 
-impl Engine {
+impl DockerProxy {
     /// Creates a client for an engine. Does not connect yet.
     pub fn new(address: Address) -> Self {
-        Self { address, permits: Room::new(REQUEST_LIMITS), version: Mutex::default() }
+        Self { address, permits: FairSemaphore::new(REQUEST_LIMITS), version: Mutex::default() }
     }
 
     /// Returns true if the engine has ever responded to a ping.
-    pub async fn answers(&self) -> bool {
+    pub async fn has_responded(&self) -> bool {
         self.version().await.is_some()
     }
 
@@ -139,7 +139,7 @@ impl Engine {
     }
 
     async fn send(&self, mut request: Request) -> Result<Response, ApiError> {
-        let permit = self.permits.try_take(Caller::from_extensions(request.extensions()).quota_key());
+        let permit = self.permits.try_acquire(Caller::from_extensions(request.extensions()).quota_key());
         let permit =
             permit.ok_or_else(|| ApiError::unavailable("too many requests to the Docker Engine; try again"))?;
         let client = PendingUpgrade::from_request(&mut request);
@@ -308,7 +308,7 @@ fn empty_request(method: Method, path: &str) -> Result<Request, ApiError> {
 struct GuardedBody {
     body: Incoming,
     _connection: AbortOnDropHandle<()>,
-    _permit: Place<QuotaKey>,
+    _permit: Permit<QuotaKey>,
 }
 
 impl hyper::body::Body for GuardedBody {

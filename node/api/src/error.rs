@@ -147,7 +147,7 @@ impl From<DriverError> for ApiError {
 }
 
 /// Returns the message in the body of an error response.
-pub async fn read_refusal(response: Response) -> String {
+pub async fn read_error_message(response: Response) -> String {
     let status = response.status();
     let body = axum::body::to_bytes(response.into_body(), BODY_BYTES_MAX).await.unwrap_or_default();
     let value = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();

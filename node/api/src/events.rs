@@ -25,7 +25,7 @@ use self::docker::EngineEvents;
 use self::message::FILTERS;
 use crate::server::filters::Filters;
 use crate::server::query::parse_timestamp;
-use crate::{Api, ApiError, Engine};
+use crate::{Api, ApiError, DockerProxy};
 
 mod bus;
 pub mod difference;
@@ -34,7 +34,7 @@ mod message;
 
 pub(crate) use self::message::repository_name;
 pub use self::message::{Event, Scope};
-pub use bus::Hub;
+pub use bus::EventBus;
 
 #[derive(Debug, Deserialize)]
 pub(super) struct EventsQuery {

@@ -13,7 +13,7 @@ use std::sync::atomic::AtomicU64;
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use shoal_control::quota::Limits;
-use shoal_network::room::Room;
+use shoal_network::fair_semaphore::FairSemaphore;
 
 use self::server::caller::QuotaKey;
 
@@ -21,7 +21,6 @@ mod backend;
 pub mod docker_proxy;
 pub mod error;
 pub mod events;
-pub mod listen;
 mod local;
 mod logs;
 pub mod metrics;
@@ -37,12 +36,12 @@ mod system;
 mod tests;
 
 pub use backend::{
-    Backend, Founding, GivenAddresses, Joining, LocalBackend, LogLines, LogsBackend, ProxyBackend, Reserved, Rotation,
-    ShoalBackend, SnapshotBackend, SwarmBackend, SystemBackend,
+    AddressOptions, AddressReservation, Backend, ClusterUpdate, InitOptions, JoinOptions, LocalBackend, LogLines,
+    LogsBackend, ProxyBackend, ShoalBackend, SnapshotBackend, SwarmBackend, SystemBackend,
 };
-pub use docker_proxy::Engine;
-pub use error::{ApiError, read_refusal};
-pub use events::Hub;
+pub use docker_proxy::DockerProxy;
+pub use error::{ApiError, read_error_message};
+pub use events::EventBus;
 pub use metrics::Metrics;
 pub use server::caller::FromPeer;
 pub use shoal::volumes::peer_routes::COPY_HEADER;
@@ -53,16 +52,16 @@ pub use snapshot::{Snapshot, SnapshotQuery, StatusReport};
 pub const BODY_BYTES_MAX: usize = 1 << 20;
 /// Limits on concurrent requests: in total, per remote client or peer, and reserved for local users. Further requests
 /// get status 503.
-const REQUEST_LIMITS: Limits = Limits { total: 512, each: 128, own: 128 };
+const REQUEST_LIMITS: Limits = Limits { total: 512, per_source: 128, local_reserve: 128 };
 
 /// The state that all handlers share. Cheap to clone.
 #[derive(Clone)]
 struct Api {
     backend: Arc<dyn Backend>,
     metrics: Arc<Metrics>,
-    request_permits: Room<QuotaKey>,
+    request_permits: FairSemaphore<QuotaKey>,
     /// Limits concurrent network checks.
-    network_check_permits: Room<QuotaKey>,
+    network_check_permits: FairSemaphore<QuotaKey>,
     /// Number of requests so far; each request is logged with its number.
     request_count: Arc<AtomicU64>,
     page_cache: Arc<shoal::page::PageCache>,
@@ -74,8 +73,8 @@ pub fn router(backend: Arc<dyn Backend>, metrics: Arc<Metrics>) -> Router {
     let api = Api {
         backend,
         metrics,
-        request_permits: Room::new(REQUEST_LIMITS),
-        network_check_permits: Room::new(shoal::network_check::CHECK_LIMITS),
+        request_permits: FairSemaphore::new(REQUEST_LIMITS),
+        network_check_permits: FairSemaphore::new(shoal::network_check::CHECK_LIMITS),
         request_count: Arc::default(),
         page_cache: Arc::default(),
         execs: local::exec::Execs::default(),

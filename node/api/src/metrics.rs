@@ -59,7 +59,7 @@ pub struct Metrics {
 impl Metrics {
     /// Adds the usage of a task without measuring it.
     #[cfg(any(test, feature = "testing"))]
-    pub fn note_task(&self, task: shoal_protocol::docker_api::TaskUsage) {
+    pub fn record_task(&self, task: shoal_protocol::docker_api::TaskUsage) {
         self.usage.record(task);
     }
 

@@ -20,18 +20,18 @@ use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 use shoal_containers::docker::network::engine_names;
-use shoal_containers::driver::exec::{Launched, Program};
+use shoal_containers::driver::container_manager::ContainerManager;
+use shoal_containers::driver::exec::{ExecProcess, Program};
 use shoal_containers::driver::inventory::Inventory;
-use shoal_containers::driver::keeper::Keeper;
 use shoal_containers::driver::volumes::Volumes;
 use shoal_containers::driver::{DriverError, ImageInfo, LogLine, LogQuery, LogStream, Processes, RemovedImage};
 use shoal_containers::moves::Moves;
-use shoal_control::core::write_rules;
+use shoal_control::core::catalog::write_rules;
 use shoal_control::overlay::Attachment;
 use shoal_control::renewal::Validity;
 use shoal_control::store::Store;
 use shoal_identity::{Backup, ManagerKey, Purpose, UnlockKey};
-use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReach};
+use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
 use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::object::{self, Sealed};
 use shoal_protocol::record::SlotName;
@@ -49,15 +49,15 @@ use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 use crate::backend::{
-    Founding, Joining, LocalBackend, LogLines, LogsBackend, ProxyBackend, Reserved, Rotation, ShoalBackend,
-    SnapshotBackend, SwarmBackend, SystemBackend,
+    AddressReservation, ClusterUpdate, InitOptions, JoinOptions, LocalBackend, LogLines, LogsBackend, ProxyBackend,
+    ShoalBackend, SnapshotBackend, SwarmBackend, SystemBackend,
 };
-use crate::listen::UnixSocket;
 use crate::server::frames;
+use crate::server::listen::UnixSocket;
 use crate::snapshot::NodeState;
 use crate::snapshot::source::Source;
 use crate::snapshot::status::{LeaseFacts, NodeFacts, StatusFacts};
-use crate::{ApiError, Engine, Hub, Metrics, Snapshot, SnapshotQuery, StatusReport, router};
+use crate::{ApiError, DockerProxy, EventBus, Metrics, Snapshot, SnapshotQuery, StatusReport, router};
 
 mod docker_proxy;
 mod events;
@@ -85,12 +85,12 @@ struct FakeBackend {
     /// What this node waits for, if anything.
     waiting_for: Option<String>,
     /// The parameters of the clusters that were created.
-    initialized: Mutex<Vec<Founding>>,
+    initialized: Mutex<Vec<InitOptions>>,
     /// The parameters with which clusters were joined.
-    joined: Mutex<Vec<Joining>>,
+    joined: Mutex<Vec<JoinOptions>>,
     /// The backups that were restored: number of records, availability, and whether it was forced.
     restored: Mutex<Vec<(usize, Availability, bool)>>,
-    rotations: Mutex<Vec<Rotation>>,
+    rotations: Mutex<Vec<ClusterUpdate>>,
     write_error: Mutex<Option<WriteError>>,
     loaded: Mutex<Vec<Vec<u8>>>,
     /// The tasks whose output was read.
@@ -99,9 +99,9 @@ struct FakeBackend {
     peer_responses: Mutex<VecDeque<Result<Body, ApiError>>>,
     /// The requests that the other node received.
     peer_requests: Mutex<Vec<String>>,
-    engine: Option<Arc<Engine>>,
+    engine: Option<Arc<DockerProxy>>,
     inventory: Option<Arc<dyn Inventory>>,
-    events: Arc<Hub>,
+    events: Arc<EventBus>,
     /// Number of reservations of addresses.
     reserved: AtomicU32,
 }
@@ -246,7 +246,7 @@ impl SystemBackend for FakeBackend {
         self.waiting_for.clone()
     }
 
-    fn events(&self) -> Arc<Hub> {
+    fn events(&self) -> Arc<EventBus> {
         self.events.clone()
     }
 
@@ -281,7 +281,7 @@ impl SnapshotBackend for FakeBackend {
             voters: VoterSet::default(),
             leases: vec![LeaseFacts { lease: LeaseId::CATALOG, holder: Some((ME, 1)), expires_in: None }],
             nodes: nodes.to_vec(),
-            level: Level::OWN,
+            level: Level::CURRENT,
             quarantined: 0,
             failures: Vec::new(),
             notes: Vec::new(),
@@ -293,7 +293,7 @@ impl SnapshotBackend for FakeBackend {
 
 #[async_trait]
 impl ProxyBackend for FakeBackend {
-    fn engine(&self) -> Option<Arc<Engine>> {
+    fn engine(&self) -> Option<Arc<DockerProxy>> {
         self.engine.clone()
     }
 
@@ -341,7 +341,7 @@ impl SwarmBackend for FakeBackend {
                 version + 1
             }
             Write::CreateObject { .. } | Write::UpdateObject { .. } | Write::RemoveObject { .. } => {
-                let at = write_rules::Moment { index: store.last_index() + 1, wall: WallTime(7_000_000_000) };
+                let at = write_rules::WriteVersion { index: store.last_index() + 1, wall: WallTime(7_000_000_000) };
                 let decision = write_rules::plan_write(&write, &store, |_| false, at)?;
                 for (key, value) in decision.changes {
                     let stamp = Stamp { lineage: 0, epoch: 1, seq: store.stamp(&key).map_or(1, |stamp| stamp.seq + 1) };
@@ -367,12 +367,12 @@ impl SwarmBackend for FakeBackend {
         Ok(stored == self.seal(id.into(), data).await?.data)
     }
 
-    async fn init(&self, options: Founding) -> Result<(), ApiError> {
+    async fn init(&self, options: InitOptions) -> Result<(), ApiError> {
         self.initialized.lock().push(options);
         Ok(())
     }
 
-    async fn join(&self, options: Joining) -> Result<(), ApiError> {
+    async fn join(&self, options: JoinOptions) -> Result<(), ApiError> {
         self.joined.lock().push(options);
         Ok(())
     }
@@ -397,7 +397,7 @@ impl SwarmBackend for FakeBackend {
         Ok(JoinTokens { worker: "SWMTKN-1-w".to_owned(), manager: "SWMTKN-1-m".to_owned() })
     }
 
-    async fn rotate(&self, what: Rotation, version: u64) -> Result<Written, WriteError> {
+    async fn rotate(&self, what: ClusterUpdate, version: u64) -> Result<Written, WriteError> {
         assert_eq!(version, 3);
         self.rotations.lock().push(what);
         Ok(Written { index: 4, warnings: Vec::new() })
@@ -410,11 +410,11 @@ impl LocalBackend for FakeBackend {
         self.inventory.clone().ok_or_else(|| ApiError::unsupported("looking at containers"))
     }
 
-    async fn container_manager(&self) -> Result<Arc<dyn Keeper>, ApiError> {
+    async fn container_manager(&self) -> Result<Arc<dyn ContainerManager>, ApiError> {
         Err(ApiError::unsupported("keeping containers with this node's driver"))
     }
 
-    async fn execute(&self, task: TaskId, _: &Program) -> Result<Launched, DriverError> {
+    async fn execute(&self, task: TaskId, _: &Program) -> Result<ExecProcess, DriverError> {
         Err(DriverError::NoSuchTask(task))
     }
 
@@ -470,7 +470,7 @@ impl LocalBackend for FakeBackend {
         Ok(self.inventory().await?)
     }
 
-    async fn reserve_addresses(&self, networks: BTreeSet<ObjectId>) -> Result<Reserved, ApiError> {
+    async fn reserve_addresses(&self, networks: BTreeSet<ObjectId>) -> Result<AddressReservation, ApiError> {
         let attachment = |network: ObjectId| {
             let name = self.store.lock().object(Kind::Network, network).unwrap().name.clone();
             let subnet = "10.0.1.0/24".parse().unwrap();
@@ -483,7 +483,7 @@ impl LocalBackend for FakeBackend {
             )
         };
         let id = TaskId(self.reserved.fetch_add(1, Ordering::SeqCst).into());
-        Ok(Reserved { id, node: ME, places: networks.into_iter().map(attachment).collect() })
+        Ok(AddressReservation { id, node: ME, attachments: networks.into_iter().map(attachment).collect() })
     }
 
     async fn release_addresses(&self, _: TaskId) {
@@ -513,7 +513,7 @@ impl ShoalBackend for FakeBackend {
         let store = self.store.lock();
         let records = store.keys().filter_map(|key| store.record(key)).collect();
         let key = ManagerKey::generate().unwrap();
-        Ok(Backup { made: NOW, key, applied: Default::default(), records })
+        Ok(Backup { created: NOW, key, applied: Default::default(), records })
     }
 
     async fn restore(&self, backup: Backup, availability: Availability, force: bool) -> Result<(), ApiError> {
@@ -525,12 +525,12 @@ impl ShoalBackend for FakeBackend {
         Err(ApiError::unsupported("moving volumes"))
     }
 
-    async fn check_networks(&self, service: Option<String>) -> Result<Vec<TaskReach>, ApiError> {
+    async fn check_networks(&self, service: Option<String>) -> Result<Vec<TaskReachability>, ApiError> {
         if service.as_deref() == Some("silent") {
             return std::future::pending().await;
         }
         let task = format!("{}.1", service.unwrap_or_default());
-        Ok(vec![TaskReach {
+        Ok(vec![TaskReachability {
             network: "skynet".to_owned(),
             task,
             address: "10.0.1.2".to_owned(),

@@ -12,7 +12,9 @@ use anyhow::{Context, bail, ensure};
 use futures::StreamExt;
 use shoal_control::task::admission::Capacity;
 use shoal_control::task::plan::container_plan;
-use shoal_control::task::{ContainerPlan, Found, FoundState, NodeIdentity, Running, ServiceAnnotations, Wanted};
+use shoal_control::task::{
+    Assignment, ContainerPlan, FoundContainer, FoundState, NodeIdentity, Running, ServiceAnnotations,
+};
 pub use shoal_images::testing::TestImage;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{ContainerSpec, Limits, TaskTemplate};
@@ -361,7 +363,7 @@ impl Suite<'_> {
         with_timeout(self.driver.remove(plan.task)).await.context("remove")
     }
 
-    async fn find(&self, task: TaskId) -> anyhow::Result<Option<Found>> {
+    async fn find(&self, task: TaskId) -> anyhow::Result<Option<FoundContainer>> {
         Ok(with_timeout(self.driver.list()).await?.into_iter().find(|found| found.task == task))
     }
 
@@ -429,7 +431,7 @@ fn wall_now() -> WallTime {
 
 /// Returns the plan of the first task of a service. `template` must not contain placeholders such as `{{.Task.Name}}`.
 pub fn plan_of(service: ServiceId, task: TaskId, template: &TaskTemplate, node: &NodeIdentity) -> ContainerPlan {
-    let wanted = Wanted {
+    let wanted = Assignment {
         service,
         slot: SlotName::Replica(1),
         desired: TaskState::Running,

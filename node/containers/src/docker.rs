@@ -23,8 +23,8 @@ use shoal_control::task::health::HealthStatus;
 use shoal_control::task::plan::{
     LABEL_CLUSTER, LABEL_NETWORKS, LABEL_NODE, LABEL_SERVICE, LABEL_SLOT, LABEL_TASK, networks,
 };
-use shoal_control::task::{ContainerPlan, Found, FoundState, Running};
-use shoal_network::overlay::{Overlay, WayOut};
+use shoal_control::task::{ContainerPlan, FoundContainer, FoundState, Running};
+use shoal_network::overlay::{Egress, Overlay};
 use shoal_protocol::docker_api::ContainerStats;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::registry_auth::RegistryAuth;
@@ -37,7 +37,8 @@ use tokio::sync::OnceCell;
 use crate::driver::standalone::StandaloneContainers;
 use crate::driver::volumes::Volumes;
 use crate::driver::{
-    Arrived, Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, RemovedImage, remove_all,
+    Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, PullProgress, RemovedImage,
+    remove_all,
 };
 
 use self::egress::NodeBridge;
@@ -184,14 +185,14 @@ impl DockerDriver {
         inspected.map_err(|error| self.task_error(task, "failed to inspect container", error))
     }
 
-    async fn create(&self, plan: &ContainerPlan, egress: Option<&WayOut>) -> Result<String, Error> {
+    async fn create(&self, plan: &ContainerPlan, egress: Option<&Egress>) -> Result<String, Error> {
         let options = CreateContainerOptionsBuilder::new().name(&plan.name).build();
         let mut body = create::body(plan, plan.is_isolated || egress.is_some());
         body.labels.get_or_insert_default().extend(egress.map(egress::label));
         Ok(self.docker.create_container(Some(options), body).await?.id)
     }
 
-    async fn describe_container(&self, summary: ContainerSummary) -> Result<Option<Found>, DriverError> {
+    async fn describe_container(&self, summary: ContainerSummary) -> Result<Option<FoundContainer>, DriverError> {
         let labels = summary.labels.unwrap_or_default();
         let label = |key: &str| labels.get(key).map(String::as_str).unwrap_or_default();
         let ids = (label(LABEL_TASK).parse(), label(LABEL_SERVICE).parse(), slot(label(LABEL_SLOT)), summary.id);
@@ -216,7 +217,7 @@ impl DockerDriver {
                 FoundState::exited(exit_code(state.and_then(|state| state.exit_code).unwrap_or_default()))
             }
         };
-        Ok(Some(Found { task, service, slot, state, networks: networks(label(LABEL_NETWORKS)) }))
+        Ok(Some(FoundContainer { task, service, slot, state, networks: networks(label(LABEL_NETWORKS)) }))
     }
 
     fn processes(&self) -> MutexGuard<'_, BTreeMap<TaskId, File>> {
@@ -263,7 +264,7 @@ impl Driver for DockerDriver {
     }
 
     fn limitation(&self) -> Option<String> {
-        self.node_bridge.get().and_then(|node_bridge| node_bridge.network.cut_off())
+        self.node_bridge.get().and_then(|node_bridge| node_bridge.network.egress_problem())
     }
 
     async fn close(&self) -> Result<(), DriverError> {
@@ -287,7 +288,7 @@ impl Driver for DockerDriver {
         image::exists(&self.docker, image).await
     }
 
-    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &Arrived) -> Result<(), DriverError> {
+    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &PullProgress) -> Result<(), DriverError> {
         image::pull(&self.long_timeout, image, auth, &self.config.hostname, arrived).await
     }
 
@@ -376,7 +377,7 @@ impl Driver for DockerDriver {
         true
     }
 
-    fn has_ended(&self, task: TaskId) -> bool {
+    fn has_exited(&self, task: TaskId) -> bool {
         // The open directory is empty once its process is gone, even if the PID is reused.
         self.processes().get(&task).is_some_and(|process| statat(process, "stat", AtFlags::empty()).is_err())
     }
@@ -410,9 +411,9 @@ impl Driver for DockerDriver {
         removed
     }
 
-    async fn list(&self) -> Result<Vec<Found>, DriverError> {
+    async fn list(&self) -> Result<Vec<FoundContainer>, DriverError> {
         let summaries = self.summaries(None).await?;
-        let found: Vec<Option<Found>> = stream::iter(summaries)
+        let found: Vec<Option<FoundContainer>> = stream::iter(summaries)
             .map(|summary| self.describe_container(summary))
             .buffer_unordered(INSPECT_CONCURRENCY)
             .try_collect()

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 use shoal_control::task::health::HealthStatus;
-use shoal_control::task::life::shorten;
-use shoal_control::task::{ContainerPlan, Found, Running};
+use shoal_control::task::lifecycle::ellipsize;
+use shoal_control::task::{ContainerPlan, FoundContainer, Running};
 use shoal_images::ImageError;
 pub use shoal_images::{ImageInfo, PULL_TIMEOUT, RemovedImage};
 use shoal_protocol::docker_api::ContainerStats;
@@ -24,17 +24,17 @@ use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{TaskId, WallTime};
 use tokio::io::AsyncRead;
 
-use self::exec::{Launched, Program};
+use self::exec::{ExecProcess, Program};
 
-pub mod by_hand;
-pub mod data;
+pub mod container_manager;
+pub mod container_ops;
 pub mod exec;
-pub mod files;
 pub mod images;
 pub mod inventory;
-pub mod keeper;
-pub mod lookup;
-pub mod measured;
+pub mod metrics;
+pub mod path_lookup;
+pub mod persistent_data;
+pub mod secrets;
 pub mod standalone;
 pub mod volumes;
 
@@ -101,7 +101,7 @@ pub enum ExecFailure {
 
 /// Shortens the text of an error to `ERROR_BYTES_MAX` bytes.
 pub fn shortened(text: &str) -> String {
-    shorten(text, ERROR_BYTES_MAX)
+    ellipsize(text, ERROR_BYTES_MAX)
 }
 
 impl DriverError {
@@ -159,13 +159,13 @@ pub const LOG_GAP: &str =
 
 /// Creates missing sources of bind mounts where the mount asks for it. Fails with Docker's message if another source is
 /// missing.
-pub fn make_sources(plan: &ContainerPlan) -> Result<(), DriverError> {
+pub fn create_bind_sources(plan: &ContainerPlan) -> Result<(), DriverError> {
     for Mount { source, bind_options, .. } in plan.spec.mounts.iter().filter(|mount| mount.kind == MountKind::Bind) {
         if std::fs::metadata(source).is_ok() {
             continue;
         }
         if !bind_options.as_ref().is_some_and(|options| options.create_mountpoint) {
-            return Err(DriverError::Refused(missing_source_text(source)));
+            return Err(DriverError::Refused(missing_source_message(source)));
         }
         std::fs::create_dir_all(source).map_err(|error| {
             DriverError::Refused(format!("failed to create the source of a bind mount, {source}: {error}"))
@@ -174,7 +174,7 @@ pub fn make_sources(plan: &ContainerPlan) -> Result<(), DriverError> {
     Ok(())
 }
 
-pub fn missing_source_text(source: &str) -> String {
+pub fn missing_source_message(source: &str) -> String {
     format!("invalid mount config for type \"bind\": bind source path does not exist: {source}")
 }
 
@@ -205,7 +205,7 @@ pub struct Capacity {
 
 impl Capacity {
     /// Returns the cores and the memory of this machine.
-    pub fn of_machine() -> std::io::Result<Self> {
+    pub fn of_host() -> std::io::Result<Self> {
         let cores = std::thread::available_parallelism()?;
         let memory = rustix::system::sysinfo();
         Ok(Self {
@@ -216,7 +216,7 @@ impl Capacity {
 }
 
 /// Receives the progress of a pull: the bytes downloaded, and the total as far as it is known.
-pub type Arrived = tokio::sync::watch::Sender<(u64, u64)>;
+pub type PullProgress = tokio::sync::watch::Sender<(u64, u64)>;
 
 /// The stream that a line of output came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -273,17 +273,17 @@ pub trait Driver: Send + Sync + 'static {
 
     /// Returns the containers' subnet if transparent proxying to it works. Then the ingress can connect to containers
     /// with the client's address as the source.
-    fn returns_answers(&self) -> Option<Subnet> {
+    fn transparent_subnet(&self) -> Option<Subnet> {
         None
     }
 
     /// Returns the reason if this machine keeps all containers from starting, as a text for operators.
-    fn obstacle(&self) -> Option<String> {
+    fn host_problem(&self) -> Option<String> {
         None
     }
 
     /// Returns a warning for each container that was set aside because its files are damaged.
-    fn damages(&self) -> Vec<String> {
+    fn damage_warnings(&self) -> Vec<String> {
         Vec::new()
     }
 
@@ -300,7 +300,7 @@ pub trait Driver: Send + Sync + 'static {
 
     /// Pulls an image from its registry, with the user's credentials if there are any. A failed pull leaves nothing
     /// behind. The driver sets the time limit.
-    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &Arrived) -> Result<(), DriverError>;
+    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &PullProgress) -> Result<(), DriverError>;
 
     /// Checks image and settings and creates the container without starting it. Returns the container's identifier. A
     /// repeated call for the same task returns the same container.
@@ -325,7 +325,7 @@ pub trait Driver: Send + Sync + 'static {
     }
 
     /// Returns true if a started container is known to have exited. Works even while the engine does not respond.
-    fn has_ended(&self, _task: TaskId) -> bool {
+    fn has_exited(&self, _task: TaskId) -> bool {
         false
     }
 
@@ -341,7 +341,7 @@ pub trait Driver: Send + Sync + 'static {
     async fn remove(&self, task: TaskId) -> Result<(), DriverError>;
 
     /// Lists the containers that this node has for its cluster.
-    async fn list(&self) -> Result<Vec<Found>, DriverError>;
+    async fn list(&self) -> Result<Vec<FoundContainer>, DriverError>;
 
     /// Streams the output of a task, oldest line first. Works as long as the container exists. With
     /// [`LogQuery::follow`] the stream continues with new lines.
@@ -353,7 +353,7 @@ pub trait Driver: Send + Sync + 'static {
 
     /// Runs another program in a running container, with no more rights than the container has. Returns as soon as the
     /// program runs. The program continues if the caller drops the result, and ends with its container.
-    async fn execute(&self, task: TaskId, program: &Program) -> Result<Launched, DriverError> {
+    async fn execute(&self, task: TaskId, program: &Program) -> Result<ExecProcess, DriverError> {
         let engine = self.engine();
         let name = program.args.first();
         Err(DriverError::Refused(format!("failed to run {name:?} in the container of {task}: use {engine} directly")))
@@ -395,7 +395,7 @@ pub trait Driver: Send + Sync + 'static {
     }
 
     /// Returns the manager of standalone containers; `None` if Docker Engine manages them.
-    fn keeper(self: Arc<Self>) -> Option<Arc<dyn keeper::Keeper>> {
+    fn container_manager(self: Arc<Self>) -> Option<Arc<dyn container_manager::ContainerManager>> {
         None
     }
 

@@ -16,7 +16,7 @@ use async_trait::async_trait;
 use futures::stream::{BoxStream, StreamExt};
 use parking_lot::Mutex;
 use shoal_control::task::health::HealthStatus;
-use shoal_control::task::{ContainerPlan, Found, FoundState, Running};
+use shoal_control::task::{ContainerPlan, FoundContainer, FoundState, Running};
 use shoal_protocol::TaskId;
 use shoal_protocol::docker_api::ContainerStats;
 use shoal_protocol::registry_auth::RegistryAuth;
@@ -30,23 +30,23 @@ pub use self::config::EmbeddedConfig;
 use self::container::lifecycle::{self, PendingDeletes, RunState, read_state, remove_container};
 use self::container::{health, logs, write_limit};
 use self::error::failed;
+use self::network::ipam::AddressPool;
 use self::network::{Network, dns};
 use self::prepare::confinement::Confinement;
 use self::prepare::{resolve, settings};
 use self::process::sealed_exe::SealedExe;
 use self::standalone::StandaloneStore;
-pub use self::storage::{Storage, StorageOnDemand};
-use self::subnet::Addresses;
+pub use self::storage::{LazyStorage, Storage};
 use self::supervisor::host_check;
 use self::supervisor::preflight::check_program;
-use crate::driver::exec::{Launched, Program};
+use crate::driver::container_manager::ContainerManager;
+use crate::driver::exec::{ExecProcess, Program};
 use crate::driver::inventory::Inventory;
-use crate::driver::keeper::Keeper;
 use crate::driver::standalone::StandaloneContainers;
 use crate::driver::volumes::Volumes;
 use crate::driver::{
-    Arrived, Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, Processes, RemovedImage,
-    remove_all,
+    Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, Processes, PullProgress,
+    RemovedImage, remove_all,
 };
 
 pub mod bundle;
@@ -62,7 +62,6 @@ mod recovery;
 pub mod shutdown;
 mod standalone;
 mod storage;
-pub mod subnet;
 pub mod supervisor;
 pub mod volumes;
 
@@ -74,7 +73,7 @@ pub struct EmbeddedDriver {
     config: EmbeddedConfig,
     storage: Arc<Storage>,
     network: Arc<Network>,
-    addresses: Mutex<Addresses>,
+    addresses: Mutex<AddressPool>,
     pending_deletes: PendingDeletes,
     confinement: Confinement,
     /// Why no container can start on this machine.
@@ -86,7 +85,7 @@ pub struct EmbeddedDriver {
 
 impl EmbeddedDriver {
     /// Opens the node's storage and then the driver.
-    pub async fn open_alone(config: EmbeddedConfig) -> Result<Self, DriverError> {
+    pub async fn open_with_new_storage(config: EmbeddedConfig) -> Result<Self, DriverError> {
         let storage = Storage::open(&config.data_dir, &config.hostname, config.insecure_registries.clone())?;
         Self::open(config, Arc::new(storage)).await
     }
@@ -100,7 +99,7 @@ impl EmbeddedDriver {
             .await
             .map_err(failed("failed to create the containers' network"))?;
         let network = Arc::new(network);
-        Network::keep_rules(&network);
+        Network::spawn_rule_repair(&network);
         let pending_deletes = PendingDeletes::default();
         recovery::recover(&containers, &config, &network, &pending_deletes).await?;
         let standalone = StandaloneStore::open(&config, &containers).await?;
@@ -117,7 +116,7 @@ impl EmbeddedDriver {
             }
         }
         let addresses = bundles.iter().map(|(_, bundle)| bundle.address).collect();
-        let addresses = Mutex::new(Addresses::new(network.subnet(), addresses));
+        let addresses = Mutex::new(AddressPool::new(network.subnet(), addresses));
         let data_dir = config.data_dir.clone();
         let host_problem = tokio::task::spawn_blocking(move || host_check::find_problem(&data_dir));
         let host_problem =
@@ -151,7 +150,7 @@ impl EmbeddedDriver {
     }
 
     fn release_address(&self, address: Ipv4Addr) {
-        self.addresses.lock().give_back(address);
+        self.addresses.lock().release(address);
     }
 
     /// Checks that this node can run a container, and combines its plan with its image.
@@ -188,8 +187,8 @@ impl Driver for EmbeddedDriver {
         false
     }
 
-    fn returns_answers(&self) -> Option<Subnet> {
-        self.network.returns_answers()
+    fn transparent_subnet(&self) -> Option<Subnet> {
+        self.network.transparent_subnet()
     }
 
     fn inventory(self: Arc<Self>) -> Option<Arc<dyn Inventory>> {
@@ -200,7 +199,7 @@ impl Driver for EmbeddedDriver {
         Some(self.storage.clone())
     }
 
-    fn keeper(self: Arc<Self>) -> Option<Arc<dyn Keeper>> {
+    fn container_manager(self: Arc<Self>) -> Option<Arc<dyn ContainerManager>> {
         Some(self)
     }
 
@@ -208,16 +207,16 @@ impl Driver for EmbeddedDriver {
         Some(self)
     }
 
-    fn obstacle(&self) -> Option<String> {
+    fn host_problem(&self) -> Option<String> {
         self.host_problem.clone()
     }
 
-    fn damages(&self) -> Vec<String> {
+    fn damage_warnings(&self) -> Vec<String> {
         recovery::damage_warnings(&self.config.data_dir)
     }
 
     fn limitation(&self) -> Option<String> {
-        self.network.cut_off().or_else(|| self.config.overlay.collision())
+        self.network.egress_problem().or_else(|| self.config.overlay.collision())
     }
 
     async fn close(&self) -> Result<(), DriverError> {
@@ -230,14 +229,14 @@ impl Driver for EmbeddedDriver {
     }
 
     async fn capacity(&self) -> Result<Capacity, DriverError> {
-        Capacity::of_machine().map_err(failed("failed to count processors"))
+        Capacity::of_host().map_err(failed("failed to count processors"))
     }
 
     async fn has_image(&self, image: &str) -> Result<bool, DriverError> {
         Ok(self.storage.has_for_task(image))
     }
 
-    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &Arrived) -> Result<(), DriverError> {
+    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &PullProgress) -> Result<(), DriverError> {
         self.storage.pull_image(image, auth, arrived).await
     }
 
@@ -336,7 +335,7 @@ impl Driver for EmbeddedDriver {
         Ok(())
     }
 
-    async fn list(&self) -> Result<Vec<Found>, DriverError> {
+    async fn list(&self) -> Result<Vec<FoundContainer>, DriverError> {
         let mut found = Vec::new();
         let bundles = bundle::list(&self.storage.containers).map_err(failed("failed to list containers"))?;
         for (directory, bundle) in bundles.into_iter().filter(|(_, bundle)| bundle.standalone.is_none()) {
@@ -348,7 +347,7 @@ impl Driver for EmbeddedDriver {
             let networks =
                 bundle.plan.attachments.iter().map(|attachment| (attachment.network, attachment.address)).collect();
             let ContainerPlan { task, service, slot, .. } = bundle.plan;
-            found.push(Found { task, service, slot, state, networks });
+            found.push(FoundContainer { task, service, slot, state, networks });
         }
         Ok(found)
     }
@@ -372,7 +371,7 @@ impl Driver for EmbeddedDriver {
         Ok(lines.map(|line| line.map_err(failed("failed to read output"))).boxed())
     }
 
-    async fn execute(&self, task: TaskId, program: &Program) -> Result<Launched, DriverError> {
+    async fn execute(&self, task: TaskId, program: &Program) -> Result<ExecProcess, DriverError> {
         self.exec_in_container(task, program).await
     }
 

@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use futures::stream::BoxStream;
 use parking_lot::{Mutex, MutexGuard};
 use shoal_control::task::health::{HealthStatus, Policy};
-use shoal_control::task::{ContainerPlan, Found, FoundState, Running};
+use shoal_control::task::{ContainerPlan, FoundContainer, FoundState, Running};
 use shoal_protocol::docker_api::ContainerStats;
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::{TaskId, WallTime};
@@ -21,8 +21,8 @@ use tokio::sync::{mpsc, watch};
 
 use self::logs::Output;
 use crate::driver::{
-    Arrived, Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, RemovedImage,
-    make_sources,
+    Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, PullProgress, RemovedImage,
+    create_bind_sources,
 };
 use script::{Process, Signal};
 
@@ -203,7 +203,7 @@ impl Driver for FakeDriver {
         Ok(!matches!(self.behaviour(image), Behaviour::Missing | Behaviour::EndlessPull))
     }
 
-    async fn pull(&self, image: &str, _: Option<&RegistryAuth>, arrived: &Arrived) -> Result<(), DriverError> {
+    async fn pull(&self, image: &str, _: Option<&RegistryAuth>, arrived: &PullProgress) -> Result<(), DriverError> {
         if self.behaviour(image) == Behaviour::EndlessPull {
             arrived.send_replace((1, 4));
             return std::future::pending().await;
@@ -228,7 +228,7 @@ impl Driver for FakeDriver {
             | Behaviour::IgnoresStop
             | Behaviour::Normal => {}
         }
-        make_sources(plan)?;
+        create_bind_sources(plan)?;
         let mut engine = self.lock();
         let container = engine.containers.entry(plan.task).or_insert_with(|| Container {
             id: format!("{:064x}", plan.task.0),
@@ -325,7 +325,7 @@ impl Driver for FakeDriver {
         Ok(())
     }
 
-    async fn list(&self) -> Result<Vec<Found>, DriverError> {
+    async fn list(&self) -> Result<Vec<FoundContainer>, DriverError> {
         self.check_fault(FakeCall::List)?;
         let engine = self.lock();
         let found = engine.containers.values().map(|container| {
@@ -335,7 +335,7 @@ impl Driver for FakeDriver {
                 (Some(_), Some(exit)) => FoundState::exited(exit.code),
                 (Some(running), None) => FoundState::Running(container.with_health(running)),
             };
-            Found {
+            FoundContainer {
                 task: container.plan.task,
                 service: container.plan.service,
                 slot: container.plan.slot,

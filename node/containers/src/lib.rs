@@ -8,5 +8,5 @@ pub mod driver;
 pub mod embedded;
 pub mod fake;
 #[cfg(any(test, feature = "testing"))]
-pub mod logged;
+pub mod log_capture;
 pub mod moves;

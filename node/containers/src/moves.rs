@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-pub use shoal_images::archive::Files;
+pub use shoal_images::archive::TarStream;
 use shoal_images::fs::write_json_durably;
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::MoveProgress;
@@ -107,7 +107,7 @@ impl From<io::Error> for MoveError {
 
 /// Requests to other nodes for the volumes that they offered to this one.
 #[async_trait]
-pub trait Sources: Send + Sync + 'static {
+pub trait SourceClient: Send + Sync + 'static {
     /// Returns the number of a new copy and the files that changed since the copy numbered `base_copy`. With
     /// `is_final`, fails while a container uses the volume.
     async fn files(
@@ -116,10 +116,10 @@ pub trait Sources: Send + Sync + 'static {
         ticket: &str,
         base_copy: u64,
         is_final: bool,
-    ) -> Result<(u64, Files), MoveError>;
+    ) -> Result<(u64, TarStream), MoveError>;
 
     /// Asks the node to hand the volume over to this one. Idempotent: once it has succeeded, it succeeds each time.
-    async fn give(&self, node: NodeId, ticket: &str) -> Result<(), MoveError>;
+    async fn hand_over(&self, node: NodeId, ticket: &str) -> Result<(), MoveError>;
 
     /// Tells the node that this one owns the volume now, so that the files there can be removed.
     async fn confirm(&self, node: NodeId, ticket: &str) -> Result<(), MoveError>;
@@ -170,7 +170,7 @@ enum Stage {
 }
 
 /// Volumes as a node reports them: see [`shoal_protocol::value::NodeStatus::volumes`].
-pub type Reported = BTreeMap<String, Option<NodeId>>;
+pub type ReportedVolumes = BTreeMap<String, Option<NodeId>>;
 
 /// The moves of a node. As [`Volumes`], it shows the node's volumes without those that are being moved or belong to
 /// another node.
@@ -178,7 +178,7 @@ pub struct Moves {
     me: NodeId,
     directory: PathBuf,
     volumes: Arc<dyn Volumes>,
-    sources: Arc<dyn Sources>,
+    sources: Arc<dyn SourceClient>,
     state: Mutex<State>,
     /// Notified when the volumes or the moves have changed.
     changed: watch::Sender<()>,
@@ -221,7 +221,7 @@ impl Moves {
         me: NodeId,
         data_dir: &Path,
         volumes: Arc<dyn Volumes>,
-        sources: Arc<dyn Sources>,
+        sources: Arc<dyn SourceClient>,
     ) -> io::Result<Arc<Self>> {
         let directory = data_dir.join(DIRECTORY);
         fs::create_dir_all(&directory)?;
@@ -277,7 +277,7 @@ impl Moves {
 
     /// Lists the node's volumes again soon. To be called after a container was started, since that creates the volumes
     /// that it lacks.
-    pub fn look_again(&self) {
+    pub fn refresh(&self) {
         self.changed.send_replace(());
     }
 
@@ -286,7 +286,7 @@ impl Moves {
     ///
     /// It begins with what the node had reported before a restart. Without that, a task could begin elsewhere without
     /// its data, before the volumes are listed: an engine may take long to start.
-    pub fn watch(moves: Option<&Arc<Self>>, reported: Reported) -> watch::Receiver<Reported> {
+    pub fn watch(moves: Option<&Arc<Self>>, reported: ReportedVolumes) -> watch::Receiver<ReportedVolumes> {
         let (sender, receiver) = watch::channel(reported);
         let Some(moves) = moves.cloned() else { return receiver };
         tokio::spawn(async move {
@@ -326,7 +326,7 @@ impl Moves {
         soonest.unwrap_or(REFRESH_INTERVAL).clamp(Duration::from_millis(100), REFRESH_INTERVAL)
     }
 
-    fn with_destinations(&self, mut volumes: Vec<VolumeInfo>) -> Reported {
+    fn with_destinations(&self, mut volumes: Vec<VolumeInfo>) -> ReportedVolumes {
         let state = self.lock();
         let now = Instant::now();
         let leaving = state.offers.values().filter(|offer| offer.leaving_time_left(now).is_some());
@@ -348,7 +348,7 @@ impl Moves {
 
     /// Ends the moves between this node and nodes that were removed from the cluster. Volumes that were handed over to
     /// such a node belong to this one again, and so do volumes from such a node that were copied completely.
-    pub fn part_from(&self, gone: &BTreeSet<NodeId>) {
+    pub fn handle_removed_nodes(&self, gone: &BTreeSet<NodeId>) {
         let ended: Vec<Ticket> = {
             let mut state = self.lock();
             state.offers.retain(|_, offer| !gone.contains(&offer.to));

@@ -17,7 +17,7 @@ fn main() {
     let spec = r#"{"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}}"#.to_owned();
     let write = Write::CreateService { id: ServiceId(7), spec, credentials: None };
     let mut control = Control::new(first_manager(), at(0));
-    control.handle_event(Event::Found(Vec::new()), at(0)); // the driver has no containers yet
+    control.handle_event(Event::ContainersFound(Vec::new()), at(0)); // the driver has no containers yet
     control.handle_event(Event::Request { request: 1, write }, at(0)); // waits until the node may order writes
     for ms in (0..1_000).step_by(100) {
         control.handle_event(Event::Tick, at(ms));
@@ -74,10 +74,10 @@ fn first_manager() -> Boot {
         records,
         leases: Some(leases),
         catalog: None,
-        left_behind: None,
+        lost_changes: None,
         restarted: false,
         voter_timeout: Duration::from_secs(30),
-        mesh_limit: shoal_control::wiring::MESH_LIMIT_DEFAULT,
+        mesh_limit: shoal_control::topology::MESH_LIMIT_DEFAULT,
         status: NodeStatus::default(),
         serves_host_ports: false,
         addresses: BTreeMap::new(),

@@ -14,7 +14,7 @@
 
 use std::collections::VecDeque;
 
-use shoal_protocol::catalog::{Position, Proposal, Report};
+use shoal_protocol::catalog::{HistoryReport, Position, Proposal};
 use shoal_protocol::message::AppendError;
 use shoal_protocol::record::Record;
 
@@ -22,7 +22,7 @@ mod takeover;
 #[cfg(test)]
 mod tests;
 
-pub use takeover::{Next, Takeover};
+pub use takeover::{Takeover, TakeoverStep};
 
 /// Upper bound on the decided writes that are remembered while an earlier write is missing. If there are more, the node
 /// catches up by anti-entropy.
@@ -33,7 +33,7 @@ const OUT_OF_ORDER_MAX: usize = 256;
 /// Invariant: the pending proposal directly follows the last applied write.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct History {
-    report: Report,
+    report: HistoryReport,
     /// Decided writes whose records are in the replicated state although an earlier write is missing: pairs of the
     /// predecessor's position and their own.
     out_of_order: VecDeque<(Position, Position)>,
@@ -41,12 +41,12 @@ pub struct History {
 
 impl History {
     /// Continues with the report that is on disk.
-    pub fn new(report: Report) -> Self {
+    pub fn new(report: HistoryReport) -> Self {
         Self { report, out_of_order: VecDeque::new() }
     }
 
     /// Returns the report that belongs on disk and that a new holder asks for.
-    pub fn report(&self) -> &Report {
+    pub fn report(&self) -> &HistoryReport {
         &self.report
     }
 
@@ -110,7 +110,7 @@ impl History {
 
     /// Forgets the pending proposal, because the cluster was recovered without it.
     pub fn restart(&mut self) {
-        *self = Self::new(Report { pending: None, ..self.report.clone() });
+        *self = Self::new(HistoryReport { pending: None, ..self.report.clone() });
     }
 
     /// Takes over the proposal that may have been decided by the voters that were replaced.

@@ -45,13 +45,13 @@ impl Members {
     }
 
     /// Returns whether a certificate of this node is unexpired, or exempt from expiry.
-    pub fn is_in_time(&self, node: NodeId, expires: WallTime, now: WallTime) -> bool {
+    pub fn accepts_expiry(&self, node: NodeId, expires: WallTime, now: WallTime) -> bool {
         expires > now || self.0.is_empty() || self.0.contains_key(&node)
     }
 
     /// Returns whether a node that was admitted may stay connected. `is_newest` tells whether its certificate is of the
     /// newest key generation.
     pub fn may_stay(&self, node: NodeId, is_newest: bool, expires: WallTime, now: WallTime) -> bool {
-        self.is_in_time(node, expires, now) && (is_newest || self.0.contains_key(&node))
+        self.accepts_expiry(node, expires, now) && (is_newest || self.0.contains_key(&node))
     }
 }

@@ -98,7 +98,7 @@ impl<T> ConnectionTable<T> {
         used: impl Fn(&T) -> Time,
         now: Time,
     ) -> Result<(ConnectionId, Option<T>), Full> {
-        let client = network(client);
+        let client = client_key(client);
         let evicted = match self.open.len() < self.max {
             true => None,
             false => Some(self.evict(port, client, used, now).ok_or(Full)?),
@@ -106,16 +106,16 @@ impl<T> ConnectionTable<T> {
         let id = ConnectionId(self.next);
         self.next += 1;
         self.open.insert(id, Connection { port, client, handle });
-        self.port_quota.count(&port, 1);
-        self.client_quota.count(&client, 1);
+        self.port_quota.force_acquire(&port, 1);
+        self.client_quota.force_acquire(&client, 1);
         Ok((id, evicted))
     }
 
     /// Removes a connection and returns its handle. Returns `None` if it was already evicted.
     pub fn remove(&mut self, id: ConnectionId) -> Option<T> {
         let Connection { port, client, handle } = self.open.remove(&id)?;
-        self.port_quota.give_back(&port, 1);
-        self.client_quota.give_back(&client, 1);
+        self.port_quota.release(&port, 1);
+        self.client_quota.release(&client, 1);
         Some(handle)
     }
 
@@ -157,7 +157,7 @@ impl<T> ConnectionTable<T> {
 
 /// Returns the address that identifies a client. For IPv6 this is the /64 network, since a client can usually choose
 /// any address in it.
-pub fn network(address: IpAddr) -> IpAddr {
+pub fn client_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(address) => address.into(),
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -230,7 +230,11 @@ mod tests {
             ("2001:db8::1", "2001:db8::ffff:2", true),
             ("2001:db8::1", "2001:db8:0:1::1", false),
         ] {
-            assert_eq!(network(address.parse().unwrap()) == network(other.parse().unwrap()), same, "{address} {other}");
+            assert_eq!(
+                client_key(address.parse().unwrap()) == client_key(other.parse().unwrap()),
+                same,
+                "{address} {other}"
+            );
         }
     }
 

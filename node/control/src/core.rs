@@ -28,7 +28,7 @@ use shoal_protocol::{Key, NodeId, Now, Time};
 use crate::clock_skew::ClockSkew;
 use crate::lease;
 use crate::stale_state::disk_rollback::RollbackDetector;
-use crate::stale_state::disk_trust::Recollection;
+use crate::stale_state::disk_trust::DiskTrust;
 use crate::stale_state::stray_lineages::StrayLineages;
 use crate::task::admission::Capacity;
 use crate::view::{self, Health};
@@ -36,7 +36,7 @@ use catalog::proposer::Proposer;
 use catalog::requests::Requests;
 use keys::KeyRotation;
 use leadership::Leadership;
-use membership::topology::Topology;
+use membership::topology::TopologyTracker;
 use node::status::LocalStatus;
 use node::tasks::Tasks;
 use node::traffic::Traffic;
@@ -57,7 +57,6 @@ pub mod event;
 pub mod keys;
 pub mod recovery;
 pub mod secret_access;
-pub mod write_rules;
 
 mod boot;
 mod diagnostics;
@@ -76,13 +75,13 @@ mod testing;
 mod tests;
 mod throttle;
 
-pub use crate::stale_state::lineage_switch::LeftBehind;
+pub use crate::stale_state::lineage_switch::LostChanges;
 pub use boot::{Boot, Faults};
-pub use event::{Action, Event, PersistBatch, RequestId, Room, Trust};
+pub use event::{Action, Event, PersistBatch, RequestId, SpaceNeeded, Trust};
 pub use membership::nodes::Nodes;
 pub use membership::roles::Roles;
-pub use secret_access::Withheld;
-pub use telemetry::{ChangeFeed, Counts, News, Notice};
+pub use secret_access::AccessError;
+pub use telemetry::{ChangeFeed, Counts, Notice, TelemetryBatch};
 
 /// The decisions of one node.
 #[derive(Debug)]
@@ -98,7 +97,7 @@ pub struct Control {
 
     // The other nodes, this node's status, and the guards against stale state.
     nodes: Nodes,
-    topology: Topology,
+    topology: TopologyTracker,
     follower: Follower,
     relay: Relay,
     clocks: ClockSkew,
@@ -127,8 +126,8 @@ pub struct Control {
 
     next_tick: Time,
     is_removed: bool,
-    /// The farewell that this node has broadcast, if it is shutting down.
-    farewell: Option<PeerMessage>,
+    /// The departure that this node has broadcast, if it is shutting down.
+    departure: Option<PeerMessage>,
     /// Number of events after which some decisions were left for the next event.
     unsettled: u64,
 }
@@ -141,7 +140,13 @@ impl Control {
             me: boot.me,
             random: StdRng::seed_from_u64(boot.seed),
             tasks: Tasks::new(&boot, replica.store()),
-            rollback: RollbackDetector::new(boot.me, boot.incarnation, boot.restarted, boot.faults.no_doubt, now.time),
+            rollback: RollbackDetector::new(
+                boot.me,
+                boot.incarnation,
+                boot.restarted,
+                boot.faults.no_rollback_detection,
+                now.time,
+            ),
             strays: StrayLineages::new(boot.me, boot.restarted, replica.store(), now),
             replica,
             sessions: SyncSessions::new(boot.faults),
@@ -149,7 +154,7 @@ impl Control {
             garbage_collector: GarbageCollector::new(now.time),
             leadership: Leadership::new(&boot, now.time),
             nodes: Nodes::new(boot.me, boot.granted, boot.addresses, now.time),
-            topology: Topology::new(boot.mesh_limit),
+            topology: TopologyTracker::new(boot.mesh_limit),
             follower: Follower::default(),
             relay: Relay::default(),
             clocks: ClockSkew::default(),
@@ -164,13 +169,13 @@ impl Control {
             outbox: Outbox::default(),
             next_tick: now.time,
             is_removed: false,
-            farewell: None,
+            departure: None,
             unsettled: 0,
         };
         let voters = control.leadership.voters().members.iter().copied().collect();
         control.nodes.handle_view_event(view::Event::Voters(voters), now.time);
         if control.rollback.is_unverified() {
-            control.leadership.handle_lease_event(lease::Event::Recollection(Recollection::Unproven), now.time);
+            control.leadership.handle_lease_event(lease::Event::DiskTrust(DiskTrust::Unverified), now.time);
         }
         // A full disk may have stored the voters in the lease state, but not their record.
         control.publish_voters(control.leadership.voters().clone());
@@ -192,7 +197,7 @@ impl Control {
             self.next_tick = now.time;
         }
         if !event.is_routine() {
-            self.nodes.handle_view_event(view::Event::Stir, now.time);
+            self.nodes.handle_view_event(view::Event::Activity, now.time);
             self.next_tick = self.next_tick.min(now.time + view::TICK_EVERY);
         }
         self.route_event(event, now);
@@ -241,7 +246,7 @@ impl Control {
                 self.requests.submit(request, write, self.replica.store(), roles, &mut self.outbox, now.time);
             }
             Event::Driver { task, report } => self.tasks.handle_report(task, report, now),
-            Event::Found(found) => {
+            Event::ContainersFound(found) => {
                 self.tasks.handle_found(found, now);
                 self.traffic.mark_stale();
             }
@@ -270,12 +275,12 @@ impl Control {
                     self.publish_status();
                 }
             }
-            Event::Granted(granted) => self.adopt_certificate(granted, now),
+            Event::CertificateChanged(granted) => self.adopt_certificate(granted, now),
             Event::Banned => self.handle_removal(),
             Event::Leave { restarting } => {
                 self.leadership.leave(now.time);
-                let farewell = self.farewell.insert(PeerMessage::Farewell { restarting });
-                self.outbox.broadcast(self.nodes.connected().keys().copied(), farewell.clone());
+                let departure = self.departure.insert(PeerMessage::Departure { restarting });
+                self.outbox.broadcast(self.nodes.connected().keys().copied(), departure.clone());
             }
         }
     }
@@ -297,7 +302,7 @@ impl Control {
             if self.leadership.decides_alone(self.replica.store(), now.time)
                 && self.strays.take_lineage_request(now.time)
             {
-                self.outbox.push(Action::Succeed);
+                self.outbox.push(Action::BeginLineage);
             }
             let is_alone = !self.strays.to_supersede().is_empty();
             self.leadership.propose_voters(self.replica.store(), &self.nodes, is_alone, now.time);
@@ -361,7 +366,7 @@ impl Control {
         let due = self.rollback.incarnation_to_persist(
             self.status.incarnation(),
             leases.voters(),
-            leases.recollection(),
+            leases.disk_trust(),
             self.catch_up.is_synced(),
             now.time,
         );
@@ -423,8 +428,8 @@ impl Control {
     fn peer_up(&mut self, node: NodeId, granted: RoleGrant, now: Now) {
         self.nodes.connect(node, granted, now.time);
         // Otherwise the peer would treat the closing connection as a failure.
-        if let Some(farewell) = &self.farewell {
-            self.outbox.send(node, farewell.clone());
+        if let Some(departure) = &self.departure {
+            self.outbox.send(node, departure.clone());
         }
         if granted.role == Role::Manager {
             self.sessions.manager_connected(node);

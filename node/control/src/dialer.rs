@@ -26,10 +26,10 @@ mod tests;
 
 /// Timeout for a TCP connect. Linux retransmits the SYN after a second, so each attempt sends two, and a member is
 /// found within a second after its network is back.
-pub const REACH_MAX: Duration = Duration::from_millis(1500);
+pub const DIAL_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Timeout for the handshake on a connection. Machines with a heavily shared CPU need several seconds.
-pub const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Initial backoff between the starts of two attempts. It doubles with each failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -63,7 +63,7 @@ pub enum Outcome {
     /// Both ends admit each other, so that a link follows or exists.
     Admitted,
     /// Both ends dialled at once, and the member prefers its own connection.
-    Crossed,
+    SimultaneousOpen,
     /// One end does not admit the other, or another node has the address.
     Refused,
     /// There was no connection, or no answer in time.
@@ -123,7 +123,12 @@ impl Dialer {
     }
 
     /// Replaces the members. If a member without a link has a new address, it is dialled there at once.
-    pub fn set(&mut self, peers: BTreeMap<NodeId, Vec<SocketAddr>>, is_linked: impl Fn(NodeId) -> bool, now: Time) {
+    pub fn set_members(
+        &mut self,
+        peers: BTreeMap<NodeId, Vec<SocketAddr>>,
+        is_linked: impl Fn(NodeId) -> bool,
+        now: Time,
+    ) {
         self.targets.retain(|node, _| peers.contains_key(node));
         for (node, mut addresses) in peers {
             addresses.truncate(ADDRESSES_MAX);
@@ -153,7 +158,7 @@ impl Dialer {
     }
 
     /// Replaces the set of members that are dialled on demand only.
-    pub fn set_far(&mut self, on_demand: BTreeSet<NodeId>) {
+    pub fn set_on_demand(&mut self, on_demand: BTreeSet<NodeId>) {
         for node in self.on_demand.symmetric_difference(&on_demand) {
             if let Some(target) = self.targets.get_mut(node) {
                 target.should_dial = !on_demand.contains(node);
@@ -163,18 +168,18 @@ impl Dialer {
     }
 
     /// Returns whether a member is dialled on demand only.
-    pub fn is_far(&self, node: NodeId) -> bool {
+    pub fn is_on_demand(&self, node: NodeId) -> bool {
         self.on_demand.contains(&node)
     }
 
     /// Returns whether any member is dialled on demand only.
-    pub fn has_far(&self) -> bool {
+    pub fn has_on_demand(&self) -> bool {
         !self.on_demand.is_empty()
     }
 
     /// Requests one attempt at an on-demand member: at once, or after the backoff if the last attempt failed. Returns
     /// false if the node is not such a member.
-    pub fn ask_for(&mut self, node: NodeId, now: Time) -> bool {
+    pub fn request_dial(&mut self, node: NodeId, now: Time) -> bool {
         let Some(target) = self.targets.get_mut(&node).filter(|_| self.on_demand.contains(&node)) else { return false };
         if !std::mem::replace(&mut target.should_dial, true) && target.failures == 0 {
             target.due = now;
@@ -189,7 +194,7 @@ impl Dialer {
 
     /// Handles a discovered address. Returns true if it belongs to a member without a link, in which case the dialer
     /// takes care of dialling it.
-    pub fn heard(&mut self, address: SocketAddr, now: Time) -> bool {
+    pub fn on_discovered(&mut self, address: SocketAddr, now: Time) -> bool {
         let mut missing = self.targets.values_mut().filter(|target| target.should_dial && !target.is_linked);
         let found = missing.find_map(|target| {
             let index = target.addresses.iter().position(|known| *known == address)?;
@@ -231,15 +236,15 @@ impl Dialer {
     }
 
     /// Records how an attempt at an address of a member ended.
-    pub fn ended(&mut self, node: NodeId, address: SocketAddr, outcome: Outcome, now: Time) {
-        if matches!(outcome, Outcome::Admitted | Outcome::Crossed) {
+    pub fn on_attempt_ended(&mut self, node: NodeId, address: SocketAddr, outcome: Outcome, now: Time) {
+        if matches!(outcome, Outcome::Admitted | Outcome::SimultaneousOpen) {
             self.rate_limit.refund();
         }
         let jitter = self.jitter();
         let Some(target) = self.targets.get_mut(&node) else { return };
         let Some((_, began)) = target.attempt.take_if(|(to, _)| *to == address) else { return };
         let backoff_max = match outcome {
-            Outcome::Admitted | Outcome::Crossed => {
+            Outcome::Admitted | Outcome::SimultaneousOpen => {
                 target.due = now + BACKOFF_MAX + jitter;
                 return;
             }
@@ -253,7 +258,7 @@ impl Dialer {
     }
 
     /// Resets all backoffs, because certificates have changed and refused attempts may now succeed.
-    pub fn try_again(&mut self, now: Time) {
+    pub fn reset_backoff(&mut self, now: Time) {
         for target in self.targets.values_mut() {
             (target.failures, target.due) = (0, target.due.min(now));
         }

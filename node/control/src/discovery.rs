@@ -51,7 +51,7 @@ pub enum Event {
     /// Time has passed; due at [`Discovery::poll_timeout`].
     Tick,
     /// The list of members changed.
-    Known {
+    Members {
         /// The members to which this node keeps links. It may be among them itself.
         near: BTreeSet<NodeId>,
         /// The other members.
@@ -62,7 +62,7 @@ pub enum Event {
     /// The last connection to this node has ended.
     Down(NodeId),
     /// An announcement arrived from the local link. Its content is not proven.
-    Heard {
+    Announced {
         /// Node that the announcement names.
         node: NodeId,
         /// Address at which the node is said to listen.
@@ -76,7 +76,7 @@ pub enum Action {
     /// Announce the address of this node on the local link.
     Announce,
     /// Resolve the names that the node joined by, and dial the resulting addresses.
-    AskNames,
+    ResolveNames,
     /// Dial an address, regardless of which node answers.
     Dial(SocketAddr),
 }
@@ -133,7 +133,7 @@ impl Discovery {
     pub fn handle_event(&mut self, event: Event, now: Time) {
         match event {
             Event::Tick => {}
-            Event::Known { mut near, far } => {
+            Event::Members { mut near, far } => {
                 near.remove(&self.me);
                 self.far = far;
                 if near.difference(&self.near).any(|node| !self.linked.contains(node)) {
@@ -150,7 +150,7 @@ impl Discovery {
                     self.on_member_missing(now);
                 }
             }
-            Event::Heard { node, address } => self.on_announcement(node, address, now),
+            Event::Announced { node, address } => self.on_announcement(node, address, now),
         }
         self.tick(now);
     }
@@ -197,7 +197,7 @@ impl Discovery {
         }
         if self.resolve_at <= now && missing != Missing::None {
             self.resolve_at = now + interval + self.jitter();
-            self.push_action(Action::AskNames);
+            self.push_action(Action::ResolveNames);
         }
     }
 
@@ -288,7 +288,7 @@ mod tests {
         for node in linked {
             discovery.handle_event(Event::Up(NodeId(*node)), Time(0));
         }
-        discovery.handle_event(Event::Known { near: nodes(known), far: BTreeSet::new() }, Time(0));
+        discovery.handle_event(Event::Members { near: nodes(known), far: BTreeSet::new() }, Time(0));
         actions(&mut discovery);
         discovery
     }
@@ -298,7 +298,7 @@ mod tests {
         let mut discovery = discovery(&[1, 2, 3], &[]);
         let hour = Time(0) + SECOND * 3600;
         let done = run(&mut discovery, hour);
-        for wanted in [Action::Announce, Action::AskNames] {
+        for wanted in [Action::Announce, Action::ResolveNames] {
             let times: Vec<Time> = done.iter().filter(|(_, action)| *action == wanted).map(|(at, _)| *at).collect();
             assert!(times.windows(2).all(|pair| pair[1].since(pair[0]) <= SECOND), "{wanted:?}");
             assert!(times[0] <= Time(1000) && hour.since(times[times.len() - 1]) <= SECOND, "{wanted:?}");
@@ -309,7 +309,7 @@ mod tests {
     fn discovery_slows_down_when_fewer_nodes_are_missing() {
         let mut some = discovery(&[2, 3], &[2]);
         let early = run(&mut some, Time(0) + FAST_PERIOD);
-        assert!(count(&early, Action::Announce) >= 30 && count(&early, Action::AskNames) >= 30, "{early:?}");
+        assert!(count(&early, Action::Announce) >= 30 && count(&early, Action::ResolveNames) >= 30, "{early:?}");
         let late = run(&mut some, Time(0) + FAST_PERIOD + SECOND * 100);
         assert!((8..=14).contains(&count(&late, Action::Announce)), "{late:?}");
         some.handle_event(Event::Down(NodeId(2)), Time(200_000));
@@ -318,9 +318,9 @@ mod tests {
         let mut nobody = discovery(&[2], &[2]);
         let done = run(&mut nobody, Time(0) + SECOND * 3600);
         assert!((50..=60).contains(&count(&done, Action::Announce)), "{done:?}");
-        assert_eq!(count(&done, Action::AskNames), 0);
+        assert_eq!(count(&done, Action::ResolveNames), 0);
         let mut single = discovery(&[], &[]);
-        assert_eq!(count(&run(&mut single, Time(0) + SECOND * 600), Action::AskNames), 0);
+        assert_eq!(count(&run(&mut single, Time(0) + SECOND * 600), Action::ResolveNames), 0);
     }
 
     /// Returns a worker of a star with `size` nodes. It keeps links to the nodes 2 to 10, and has none yet.
@@ -328,7 +328,7 @@ mod tests {
         let mut discovery = Discovery::new(ME, seed, Time(0));
         let near = (2..=10).map(NodeId).collect();
         let far = (11..=size).map(NodeId).collect();
-        discovery.handle_event(Event::Known { near, far }, Time(0));
+        discovery.handle_event(Event::Members { near, far }, Time(0));
         assert!(actions(&mut discovery).contains(&Action::Announce), "a node that starts announces itself at once");
         discovery
     }
@@ -356,7 +356,7 @@ mod tests {
     fn a_worker_of_a_star_dials_near_members_at_once_and_far_ones_never() {
         let mut worker = spoke(1000, 7);
         for node in [200, 2] {
-            worker.handle_event(Event::Heard { node: NodeId(node.into()), address: address(node) }, Time(0));
+            worker.handle_event(Event::Announced { node: NodeId(node.into()), address: address(node) }, Time(0));
         }
         assert_eq!(actions(&mut worker), [Action::Dial(address(2))]);
     }
@@ -373,11 +373,11 @@ mod tests {
             ("a group", 3, SocketAddr::from(([239, 0, 0, 1], 2377)), false),
         ] {
             let mut discovery = discovery(&[2, 3], &[2]);
-            discovery.handle_event(Event::Heard { node: NodeId(node), address }, Time(0));
+            discovery.handle_event(Event::Announced { node: NodeId(node), address }, Time(0));
             assert_eq!(actions(&mut discovery) == [Action::Dial(address)], want, "{name}");
         }
         let mut content = discovery(&[2], &[2]);
-        content.handle_event(Event::Heard { node: NodeId(9), address: address(9) }, Time(0));
+        content.handle_event(Event::Announced { node: NodeId(9), address: address(9) }, Time(0));
         assert_eq!(actions(&mut content), [], "who misses nobody follows no stranger");
     }
 
@@ -385,7 +385,7 @@ mod tests {
     fn dials_to_unknown_nodes_are_rate_limited() {
         let known: Vec<u128> = (2..=40).collect();
         let mut discovery = discovery(&known, &[]);
-        let heard = |node: u128, last: u8| Event::Heard { node: NodeId(node), address: address(last) };
+        let heard = |node: u128, last: u8| Event::Announced { node: NodeId(node), address: address(last) };
         let mut dials = 0;
         // One second of false announcements: a member at many addresses, and many unknown nodes.
         for moment in 0..1000u64 {

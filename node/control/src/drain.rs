@@ -18,7 +18,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request of a node to a manager, about the node's own record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ask {
+pub enum DrainRequest {
     /// Drain the node.
     Drain,
     /// Restore the availability that the node had before it drained itself.
@@ -41,13 +41,13 @@ pub struct DrainStatus {
 
 /// The reason why a daemon may end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum DrainOutcome {
     /// No task is left on the node.
     Empty,
     /// No other node can take the tasks, so they stay here, where they keep running without a daemon.
-    Alone,
+    NoOtherNode,
     /// The wait is over, with this number of tasks left.
-    Late(usize),
+    TimedOut(usize),
 }
 
 /// The state machine that drains a node and restores it.
@@ -79,17 +79,17 @@ impl Drain {
     }
 
     /// Returns the request to send to a manager, if one is due. [`Drain::answered`] has to follow.
-    pub fn poll(&mut self, status: DrainStatus, now: Time) -> Option<Ask> {
+    pub fn poll(&mut self, status: DrainStatus, now: Time) -> Option<DrainRequest> {
         let request = self.needed_request(status).filter(|_| !self.is_in_flight && now >= self.next_request)?;
         self.is_in_flight = true;
         Some(request)
     }
 
-    fn needed_request(&self, status: DrainStatus) -> Option<Ask> {
+    fn needed_request(&self, status: DrainStatus) -> Option<DrainRequest> {
         match (self.is_leaving(), status.availability?) {
-            (true, Availability::Active | Availability::Pause) => status.others.then_some(Ask::Drain),
+            (true, Availability::Active | Availability::Pause) => status.others.then_some(DrainRequest::Drain),
             (true, Availability::Drain) => None,
-            (false, _) => status.is_marked.then_some(Ask::Resume),
+            (false, _) => status.is_marked.then_some(DrainRequest::Resume),
         }
     }
 
@@ -100,13 +100,15 @@ impl Drain {
     }
 
     /// Returns the reason why the daemon may end now, or `None` if it was not told to end or still has to wait.
-    pub fn end(&self, status: DrainStatus, now: Time) -> Option<End> {
+    pub fn outcome(&self, status: DrainStatus, now: Time) -> Option<DrainOutcome> {
         let deadline = self.deadline?;
         match status.availability {
-            _ if status.tasks == 0 => Some(End::Empty),
+            _ if status.tasks == 0 => Some(DrainOutcome::Empty),
             // This does not apply to drained nodes: their tasks should leave even if no other node can take them yet.
-            Some(Availability::Active | Availability::Pause) | None if !status.others => Some(End::Alone),
-            _ if now >= deadline => Some(End::Late(status.tasks)),
+            Some(Availability::Active | Availability::Pause) | None if !status.others => {
+                Some(DrainOutcome::NoOtherNode)
+            }
+            _ if now >= deadline => Some(DrainOutcome::TimedOut(status.tasks)),
             _ => None,
         }
     }
@@ -122,15 +124,15 @@ impl Drain {
 ///
 /// `json` and `index` are the spec and the index of the present record, and `next` is the index of the write. All other
 /// fields of the spec stay as they are.
-pub fn rewritten(request: Ask, json: &str, index: u64, next: u64) -> Option<String> {
+pub fn updated_spec(request: DrainRequest, json: &str, index: u64, next: u64) -> Option<String> {
     let mut spec = NodeSpec::read(json).ok()?;
     match request {
-        Ask::Drain if spec.availability == Availability::Drain => return None,
-        Ask::Drain => {
+        DrainRequest::Drain if spec.availability == Availability::Drain => return None,
+        DrainRequest::Drain => {
             spec.labels.insert(LABEL.to_owned(), format!("{}@{next}", availability_name(spec.availability)));
             spec.availability = Availability::Drain;
         }
-        Ask::Resume => {
+        DrainRequest::Resume => {
             let mark = spec.labels.remove(LABEL)?;
             let before = mark.strip_suffix(&format!("@{index}"));
             if let Some(before) = before.filter(|_| spec.availability == Availability::Drain) {
@@ -169,20 +171,20 @@ mod tests {
     fn a_node_drains_itself_and_ends_when_it_is_empty() {
         let mut departure = Drain::new(at(0));
         let active = drain_status(Availability::Active, 2);
-        assert_eq!((departure.poll(active, at(1)), departure.end(active, at(1))), (None, None));
+        assert_eq!((departure.poll(active, at(1)), departure.outcome(active, at(1))), (None, None));
         departure.leave(WAIT, at(1));
-        assert_eq!(departure.poll(active, at(1)), Some(Ask::Drain));
+        assert_eq!(departure.poll(active, at(1)), Some(DrainRequest::Drain));
         assert_eq!(departure.poll(active, at(9)), None, "one question at a time");
         departure.answered(at(9));
         assert_eq!(departure.poll(active, at(9)), None, "not at once again");
         assert_eq!(departure.poll_timeout(active), Some(at(10)));
-        assert_eq!(departure.poll(active, at(10)), Some(Ask::Drain));
+        assert_eq!(departure.poll(active, at(10)), Some(DrainRequest::Drain));
         departure.answered(at(10));
         let drained = drain_status(Availability::Drain, 1);
-        assert_eq!((departure.poll(drained, at(20)), departure.end(drained, at(20))), (None, None));
+        assert_eq!((departure.poll(drained, at(20)), departure.outcome(drained, at(20))), (None, None));
         assert_eq!(departure.poll_timeout(drained), Some(at(61)), "there is nothing to be done before");
-        assert_eq!(departure.end(drain_status(Availability::Drain, 0), at(20)), Some(End::Empty));
-        assert_eq!(departure.end(drained, at(61)), Some(End::Late(1)));
+        assert_eq!(departure.outcome(drain_status(Availability::Drain, 0), at(20)), Some(DrainOutcome::Empty));
+        assert_eq!(departure.outcome(drained, at(61)), Some(DrainOutcome::TimedOut(1)));
     }
 
     #[test]
@@ -190,21 +192,27 @@ mod tests {
         let mut departure = Drain::new(at(0));
         departure.leave(WAIT, at(0));
         let alone = DrainStatus { others: false, ..drain_status(Availability::Active, 2) };
-        assert_eq!((departure.poll(alone, at(0)), departure.end(alone, at(0))), (None, Some(End::Alone)));
+        assert_eq!(
+            (departure.poll(alone, at(0)), departure.outcome(alone, at(0))),
+            (None, Some(DrainOutcome::NoOtherNode))
+        );
         let drained = DrainStatus { others: false, ..drain_status(Availability::Drain, 2) };
-        assert_eq!(departure.end(drained, at(0)), None, "an operator's drain is waited for");
+        assert_eq!(departure.outcome(drained, at(0)), None, "an operator's drain is waited for");
         let unlisted = DrainStatus { availability: None, ..alone };
-        assert_eq!((departure.poll(unlisted, at(0)), departure.end(unlisted, at(0))), (None, Some(End::Alone)));
+        assert_eq!(
+            (departure.poll(unlisted, at(0)), departure.outcome(unlisted, at(0))),
+            (None, Some(DrainOutcome::NoOtherNode))
+        );
     }
 
     #[test]
     fn a_restarted_node_retries_until_its_drain_label_is_removed() {
         let mut departure = Drain::new(at(0));
         let marked = DrainStatus { is_marked: true, ..drain_status(Availability::Drain, 0) };
-        assert_eq!(departure.poll(marked, at(0)), Some(Ask::Resume));
+        assert_eq!(departure.poll(marked, at(0)), Some(DrainRequest::Resume));
         departure.answered(at(5));
         assert_eq!(departure.poll_timeout(marked), Some(at(6)));
-        assert_eq!(departure.poll(marked, at(6)), Some(Ask::Resume));
+        assert_eq!(departure.poll(marked, at(6)), Some(DrainRequest::Resume));
         departure.answered(at(6));
         assert_eq!(departure.poll(drain_status(Availability::Active, 0), at(9)), None);
         assert_eq!(departure.poll_timeout(drain_status(Availability::Active, 0)), None);
@@ -216,32 +224,37 @@ mod tests {
             r#"{"Role":"worker","Availability":"active","Labels":{"zone":"a"}}"#,
             r#"{"Role":"manager","Availability":"pause","Labels":{}}"#,
         ] {
-            let drained = rewritten(Ask::Drain, before, 7, 8).unwrap();
+            let drained = updated_spec(DrainRequest::Drain, before, 7, 8).unwrap();
             let spec: NodeSpec = serde_json::from_str(&drained).unwrap();
             assert_eq!(spec.availability, Availability::Drain);
             assert!(spec.labels[LABEL].ends_with("@8"), "{drained}");
-            assert_eq!(rewritten(Ask::Drain, &drained, 8, 9), None);
-            let resumed: Value = serde_json::from_str(&rewritten(Ask::Resume, &drained, 8, 9).unwrap()).unwrap();
+            assert_eq!(updated_spec(DrainRequest::Drain, &drained, 8, 9), None);
+            let resumed: Value =
+                serde_json::from_str(&updated_spec(DrainRequest::Resume, &drained, 8, 9).unwrap()).unwrap();
             assert_eq!(resumed, serde_json::from_str::<Value>(before).unwrap());
         }
         let unlabelled = r#"{"Role":"worker","Labels":null}"#;
-        let drained = rewritten(Ask::Drain, unlabelled, 1, 2).unwrap();
-        assert!(rewritten(Ask::Resume, &drained, 2, 3).unwrap().contains(r#""Availability":"active""#));
+        let drained = updated_spec(DrainRequest::Drain, unlabelled, 1, 2).unwrap();
+        assert!(updated_spec(DrainRequest::Resume, &drained, 2, 3).unwrap().contains(r#""Availability":"active""#));
     }
 
     #[test]
     fn availability_set_by_an_operator_is_kept() {
         let by_operator = r#"{"Role":"worker","Availability":"drain","Labels":{}}"#;
-        assert_eq!(rewritten(Ask::Drain, by_operator, 3, 4), None, "it is not marked as the node's own");
-        assert_eq!(rewritten(Ask::Resume, by_operator, 3, 4), None);
+        assert_eq!(updated_spec(DrainRequest::Drain, by_operator, 3, 4), None, "it is not marked as the node's own");
+        assert_eq!(updated_spec(DrainRequest::Resume, by_operator, 3, 4), None);
         // The node drained itself with index 8, and then an operator drained it as well.
-        let drained = rewritten(Ask::Drain, r#"{"Role":"worker","Availability":"active","Labels":{}}"#, 7, 8).unwrap();
-        let resumed: NodeSpec = serde_json::from_str(&rewritten(Ask::Resume, &drained, 9, 10).unwrap()).unwrap();
+        let drained =
+            updated_spec(DrainRequest::Drain, r#"{"Role":"worker","Availability":"active","Labels":{}}"#, 7, 8)
+                .unwrap();
+        let resumed: NodeSpec =
+            serde_json::from_str(&updated_spec(DrainRequest::Resume, &drained, 9, 10).unwrap()).unwrap();
         assert_eq!((resumed.availability, resumed.labels.len()), (Availability::Drain, 0));
         // Here the operator has already made the node active again.
         let active = drained.replace(r#""drain""#, r#""active""#);
-        let resumed: NodeSpec = serde_json::from_str(&rewritten(Ask::Resume, &active, 9, 10).unwrap()).unwrap();
+        let resumed: NodeSpec =
+            serde_json::from_str(&updated_spec(DrainRequest::Resume, &active, 9, 10).unwrap()).unwrap();
         assert_eq!((resumed.availability, resumed.labels.len()), (Availability::Active, 0));
-        assert_eq!(rewritten(Ask::Drain, "no JSON", 1, 2), None);
+        assert_eq!(updated_spec(DrainRequest::Drain, "no JSON", 1, 2), None);
     }
 }

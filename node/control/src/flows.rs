@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use shoal_protocol::{TaskId, Time};
 
-use crate::balance::Balancer;
-use crate::connections::{CLIENT_SHARE, network};
+use crate::connections::{CLIENT_SHARE, client_key};
+use crate::load_balancer::Balancer;
 use crate::quota::{Limits, Quota};
 use crate::routes::Route;
 
@@ -73,7 +73,7 @@ pub enum Answer {
     /// The first answer of the flow.
     First,
     /// A later answer of the flow.
-    Further,
+    Subsequent,
     /// The flow has ended, so the answer should be dropped.
     Late,
 }
@@ -83,8 +83,8 @@ pub enum Answer {
 ///
 /// Flows stay on suspect nodes. Moving a flow breaks stateful protocols, and a suspect node is soon either alive again
 /// or found dead.
-pub fn stays(task: TaskId, route: &Route, balancer: &Balancer, now: Time) -> bool {
-    route.backends.contains_key(&task) && !balancer.is_resting(task, now)
+pub fn keeps_backend(task: TaskId, route: &Route, balancer: &Balancer, now: Time) -> bool {
+    route.backends.contains_key(&task) && !balancer.is_ejected(task, now)
 }
 
 impl<T> Flows<T> {
@@ -126,9 +126,9 @@ impl<T> Flows<T> {
         let before = self.remove(&key);
         let evicted = match self.flows.len() < self.max {
             true => None,
-            false => self.eviction_candidate(network(key.client.ip())).and_then(|flow| self.remove(&flow)),
+            false => self.eviction_candidate(client_key(key.client.ip())).and_then(|flow| self.remove(&flow)),
         };
-        self.client_quota.count(&network(key.client.ip()), 1);
+        self.client_quota.force_acquire(&client_key(key.client.ip()), 1);
         self.order.insert((false, now, key));
         self.flows.insert(key, Flow { id, task, used: now, answered: false, upstream: upstream(id) });
         Ended { before, evicted }
@@ -137,7 +137,7 @@ impl<T> Flows<T> {
     /// Processes a datagram from a flow's backend.
     pub fn answered(&mut self, key: &FlowKey, id: FlowId, now: Time) -> Answer {
         let Some(flow) = self.flows.get_mut(key).filter(|flow| flow.id == id) else { return Answer::Late };
-        let answer = if flow.answered { Answer::Further } else { Answer::First };
+        let answer = if flow.answered { Answer::Subsequent } else { Answer::First };
         touch(&mut self.order, key, flow, now, true);
         answer
     }
@@ -166,15 +166,18 @@ impl<T> Flows<T> {
 
     /// Returns the flow to evict for a new flow of a client.
     fn eviction_candidate(&self, client: IpAddr) -> Option<FlowKey> {
-        let over_share =
-            if self.client_quota.exceeds(&client, 1) { Some(client) } else { self.client_quota.greedy().copied() };
+        let over_share = if self.client_quota.exceeds(&client, 1) {
+            Some(client)
+        } else {
+            self.client_quota.source_over_share().copied()
+        };
         let mut keys = self.order.iter().map(|(.., key)| *key);
-        keys.find(|key| over_share.is_none_or(|over_share| network(key.client.ip()) == over_share))
+        keys.find(|key| over_share.is_none_or(|over_share| client_key(key.client.ip()) == over_share))
     }
 
     fn remove(&mut self, key: &FlowKey) -> Option<T> {
         let flow = self.flows.remove(key)?;
-        self.client_quota.give_back(&network(key.client.ip()), 1);
+        self.client_quota.release(&client_key(key.client.ip()), 1);
         self.order.remove(&(flow.answered, flow.used, *key));
         Some(flow.upstream)
     }
@@ -232,7 +235,7 @@ mod tests {
             let (id, _) = begin(&mut flows, 1, at(0));
             if let Some(seconds) = answered {
                 assert_eq!(flows.answered(&key(1), id, at(seconds)), Answer::First, "{name}");
-                assert_eq!(flows.answered(&key(1), id, at(seconds)), Answer::Further, "{name}");
+                assert_eq!(flows.answered(&key(1), id, at(seconds)), Answer::Subsequent, "{name}");
             }
             if let Some(seconds) = sent {
                 assert_eq!(flows.sent(&key(1), |_| true, at(seconds)), Some((id, &1)), "{name}");
@@ -261,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_with_all_flows_makes_room_for_others() {
+    fn a_client_with_all_flows_is_evicted_for_others() {
         let mut flows = Flows::new(16);
         let over_share = IpAddr::from([10, 0, 0, 1]);
         let other = IpAddr::from([10, 0, 0, 2]);
@@ -312,16 +315,16 @@ mod tests {
             service: ServiceId(1),
             settings: Default::default(),
             backends: BTreeMap::from([(TaskId(1), backend)]),
-            is_awaited: false,
+            expects_backends: false,
         };
         let mut balancer = Balancer::default();
-        assert!(stays(TaskId(1), &route, &balancer, at(0)), "suspicion alone moves nothing");
-        assert!(!stays(TaskId(2), &route, &balancer, at(0)));
+        assert!(keeps_backend(TaskId(1), &route, &balancer, at(0)), "suspicion alone moves nothing");
+        assert!(!keeps_backend(TaskId(2), &route, &balancer, at(0)));
         balancer.failed(TaskId(1), at(0));
-        assert!(!stays(TaskId(1), &route, &balancer, at(0)));
+        assert!(!keeps_backend(TaskId(1), &route, &balancer, at(0)));
         let mut flows = Flows::new(8);
         begin(&mut flows, 1, at(0));
-        assert_eq!(flows.sent(&key(1), |task| stays(task, &route, &balancer, at(0)), at(0)), None);
+        assert_eq!(flows.sent(&key(1), |task| keeps_backend(task, &route, &balancer, at(0)), at(0)), None);
         assert!(flows.is_empty());
     }
 

@@ -20,17 +20,17 @@ use shoal_protocol::spec::ServiceSpec;
 
 use crate::store::Store;
 
-pub mod sources;
+pub mod peers;
 
 /// The policy for image garbage collection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Rules {
+pub struct GcPolicy {
     /// Time for which an unused image is kept; `None` means for ever.
-    pub kept: Option<Duration>,
+    pub retention: Option<Duration>,
     /// Percentage of the disk to keep free. Below it, unused images are removed at once. 0 disables this rule.
     pub free_percent: u64,
     /// True if images that did not come from a registry may be removed, too.
-    pub takes_loaded: bool,
+    pub removes_loaded: bool,
 }
 
 /// How an image is used. All fields are zero for images that earlier versions stored.
@@ -47,7 +47,7 @@ pub struct Usage {
 
 /// The space on the disk that holds the images, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Room {
+pub struct DiskSpace {
     /// Free space.
     pub free: u64,
     /// The size of the disk.
@@ -60,7 +60,7 @@ pub enum Reason {
     /// It has been unused for this time.
     Unused(Duration),
     /// Only this percentage of the disk is free.
-    Room(u64),
+    LowSpace(u64),
 }
 
 /// The images of all services, as they are in the replicated state.
@@ -71,14 +71,14 @@ pub struct ServiceImages {
     previous: Vec<String>,
 }
 
-impl Rules {
+impl GcPolicy {
     /// Returns whether the policy never removes an image.
-    pub fn keep_all(&self) -> bool {
-        self.kept.is_none() && self.free_percent == 0
+    pub fn is_disabled(&self) -> bool {
+        self.retention.is_none() && self.free_percent == 0
     }
 
     /// Returns whether free space is below the threshold.
-    pub fn is_short(&self, space: Room) -> bool {
+    pub fn is_low_on_space(&self, space: DiskSpace) -> bool {
         space.free_percent() < self.free_percent
     }
 
@@ -89,7 +89,7 @@ impl Rules {
     }
 }
 
-impl Room {
+impl DiskSpace {
     fn free_percent(self) -> u64 {
         let percent = u128::from(self.free) * 100 / u128::from(self.total.max(1));
         u64::try_from(percent).unwrap_or(u64::MAX)
@@ -138,21 +138,21 @@ pub fn mark_needed(images: &mut BTreeMap<String, Usage>, needed: &BTreeSet<Strin
 }
 
 /// Returns the next image to remove, if any: the least recently used one.
-pub fn superfluous(
+pub fn next_to_remove(
     images: &BTreeMap<String, Usage>,
-    space: Room,
-    policy: &Rules,
+    space: DiskSpace,
+    policy: &GcPolicy,
     now: WallTime,
 ) -> Option<(String, Reason)> {
-    let is_removable = |usage: &Usage| usage.was_needed && (usage.is_pulled || policy.takes_loaded);
+    let is_removable = |usage: &Usage| usage.was_needed && (usage.is_pulled || policy.removes_loaded);
     let idle = images.iter().filter(|(_, usage)| is_removable(usage));
     let (since, id) = idle.filter_map(|(id, usage)| Some((usage.idle_since?, id))).min()?;
     let unused = now.since(since);
     let free = space.free_percent();
-    if policy.kept.is_some_and(|kept| unused >= kept) {
+    if policy.retention.is_some_and(|kept| unused >= kept) {
         Some((id.clone(), Reason::Unused(unused)))
-    } else if policy.is_short(space) {
-        Some((id.clone(), Reason::Room(free)))
+    } else if policy.is_low_on_space(space) {
+        Some((id.clone(), Reason::LowSpace(free)))
     } else {
         None
     }
@@ -163,9 +163,9 @@ mod tests {
     use super::*;
 
     const HOUR: Duration = Duration::from_secs(3600);
-    const RULES: Rules = Rules { kept: Some(HOUR), free_percent: 10, takes_loaded: false };
-    const MUCH: Room = Room { free: 50, total: 100 };
-    const LITTLE: Room = Room { free: 19, total: 200 };
+    const RULES: GcPolicy = GcPolicy { retention: Some(HOUR), free_percent: 10, removes_loaded: false };
+    const MUCH: DiskSpace = DiskSpace { free: 50, total: 100 };
+    const LITTLE: DiskSpace = DiskSpace { free: 19, total: 200 };
 
     fn at(hours: u64) -> WallTime {
         WallTime(hours * HOUR.as_nanos() as u64)
@@ -182,10 +182,10 @@ mod tests {
         let by_hand = Usage { was_needed: false, ..pulled(0) };
         let loaded = Usage { is_pulled: false, ..pulled(0) };
         let long = Reason::Unused(HOUR * 9);
-        let short = Reason::Room(9);
-        let all = Rules { takes_loaded: true, ..RULES };
-        let for_ever = Rules { kept: None, ..RULES };
-        let off = Rules { kept: None, free_percent: 0, takes_loaded: true };
+        let short = Reason::LowSpace(9);
+        let all = GcPolicy { removes_loaded: true, ..RULES };
+        let for_ever = GcPolicy { retention: None, ..RULES };
+        let off = GcPolicy { retention: None, free_percent: 0, removes_loaded: true };
         for (name, images, space, policy, want) in [
             ("nothing is there", vec![], LITTLE, RULES, None),
             ("needed", vec![needed.clone()], LITTLE, RULES, None),
@@ -203,7 +203,7 @@ mod tests {
         ] {
             let images = images.into_iter().enumerate().map(|(number, usage)| (number.to_string(), usage)).collect();
             let want = want.map(|(number, reason): (u32, _)| (number.to_string(), reason));
-            assert_eq!(superfluous(&images, space, &policy, at(10)), want, "{name}");
+            assert_eq!(next_to_remove(&images, space, &policy, at(10)), want, "{name}");
         }
     }
 

@@ -14,9 +14,9 @@
 //! only. This module does not know what is written under a lease; [`Leases::may_append`] is the fence for such writes.
 
 mod candidate;
+mod disk_trust;
 mod journal;
 mod rank;
-mod recollection;
 mod reconfiguration;
 mod voter;
 
@@ -26,13 +26,15 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use shoal_protocol::lease::{Answer, Ask, Ending, LeaseId, LeaseMessage, Release, SetVersion, VoterSet};
+use shoal_protocol::lease::{
+    Answer, ExpiringLease, LeaseId, LeaseMessage, LeaseRequest, Release, SetVersion, VoterSet,
+};
 use shoal_protocol::{NodeId, Time};
 
+pub use self::disk_trust::DiskTrust;
 pub use candidate::Renewals;
 pub use journal::Durable;
 pub use rank::desired_voters;
-pub use recollection::Recollection;
 pub use voter::{Granted, Holder};
 
 use candidate::Candidate;
@@ -41,9 +43,9 @@ use reconfiguration::Reconfiguration;
 use voter::{GrantState, Vote};
 
 /// Duration of a voter's grant.
-pub const LEASE: Duration = Duration::from_secs(3);
+pub const GRANT_DURATION: Duration = Duration::from_secs(3);
 
-/// Time for which a holder relies on a grant, counted from before it asked for it. It is 2% shorter than [`LEASE`]: 1%
+/// Time for which a holder relies on a grant, counted from before it asked for it. It is 2% shorter than [`GRANT_DURATION`]: 1%
 /// because the rates of two clocks may differ by that much, and 1% as a margin.
 pub const HOLD_DURATION: Duration = Duration::from_millis(2940);
 
@@ -111,7 +113,7 @@ pub enum Event {
         version: SetVersion,
     },
     /// This node has learned how far it can rely on the state on its disk.
-    Recollection(Recollection),
+    DiskTrust(DiskTrust),
     /// This node is about to stop: it gives all leases back and takes no more.
     Leave,
 }
@@ -180,7 +182,7 @@ pub struct Leases {
     me: NodeId,
     faults: Faults,
     journal: Journal,
-    recollection: Recollection,
+    disk_trust: DiskTrust,
     slots: BTreeMap<LeaseId, GrantState>,
     candidate: Candidate,
     change: Reconfiguration,
@@ -218,7 +220,7 @@ impl Leases {
             faults,
             slots: durable.grants.iter().map(as_slot).collect(),
             journal: Journal::new(durable),
-            recollection: Recollection::Whole,
+            disk_trust: DiskTrust::Trusted,
             candidate: Candidate::new(now),
             change: Reconfiguration::default(),
             actions: VecDeque::new(),
@@ -263,7 +265,7 @@ impl Leases {
             Event::VotersSeen(set) => self.learn_voters(set, now),
             Event::ProposeVoters(members) => self.propose(members, now),
             Event::CaughtUp { version } => self.on_caught_up(version),
-            Event::Recollection(recollection) => self.remember(recollection, now),
+            Event::DiskTrust(recollection) => self.set_disk_trust(recollection, now),
             Event::Leave => {
                 self.candidate.leaving = true;
                 self.release_all(now);
@@ -344,7 +346,7 @@ impl Leases {
 
     /// Returns whether this node votes: it has caught up, and knows everything that it promised.
     pub fn is_ready(&self) -> bool {
-        self.recollection == Recollection::Whole && self.has_caught_up()
+        self.disk_trust == DiskTrust::Trusted && self.has_caught_up()
     }
 
     /// Returns whether this node is a voter of the current set and has caught up with the previous set.
@@ -403,7 +405,7 @@ impl Leases {
 
     fn on_message(&mut self, from: NodeId, message: LeaseMessage, now: Time) {
         match message {
-            LeaseMessage::Ask { voters, round, incarnation, asks, releases } => {
+            LeaseMessage::Request { voters, round, incarnation, asks, releases } => {
                 if voters != self.voters().version || self.is_sealed() {
                     self.on_release(Holder { node: from, incarnation }, &releases);
                     self.send_voters(from);
@@ -440,7 +442,7 @@ impl Leases {
     }
 
     /// Answers a candidate. Renewals and refusals are answered at once, new grants once they are on disk.
-    fn on_request(&mut self, requester: Holder, round: u64, asks: &[Ask], now: Time) {
+    fn on_request(&mut self, requester: Holder, round: u64, asks: &[LeaseRequest], now: Time) {
         let voters = self.voters().version;
         if !self.is_ready() {
             let answers = Vec::new();
@@ -490,12 +492,16 @@ impl Leases {
         }
     }
 
-    fn expiring(&self, now: Time) -> Vec<Ending> {
+    fn expiring(&self, now: Time) -> Vec<ExpiringLease> {
         let unknown = GrantState::default();
         let slots = LeaseId::all().map(|lease| (lease, self.slots.get(&lease).unwrap_or(&unknown)));
         let ending = slots.filter(|(_, slot)| slot.remaining(now) < OVERDUE);
         ending
-            .map(|(lease, slot)| Ending { lease, epoch: slot.epoch(), remaining_ms: as_millis(slot.remaining(now)) })
+            .map(|(lease, slot)| ExpiringLease {
+                lease,
+                epoch: slot.epoch(),
+                remaining_ms: as_millis(slot.remaining(now)),
+            })
             .collect()
     }
 }

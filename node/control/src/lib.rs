@@ -7,7 +7,6 @@
 
 pub mod allocator;
 pub mod backoff;
-pub mod balance;
 pub mod catalog;
 pub mod certificates;
 mod clock_skew;
@@ -19,9 +18,10 @@ pub mod drain;
 pub mod flows;
 pub mod images;
 pub mod lease;
+pub mod load_balancer;
 pub mod orchestrator;
 pub mod overlay;
-pub mod proxy;
+pub mod proxy_protocol;
 pub mod quota;
 pub mod renewal;
 pub mod routes;
@@ -30,6 +30,6 @@ mod stale_state;
 pub mod store;
 pub mod task;
 pub mod token_bucket;
+pub mod topology;
 pub mod updater;
 pub mod view;
-pub mod wiring;

@@ -2,7 +2,7 @@
 //! plans the slots to write.
 //!
 //! The planner is level-triggered: it recomputes everything from the snapshot, and a plan that was applied leaves
-//! nothing to do. A new holder starts with an empty [`Memory`], so delays count from its own observations and it never
+//! nothing to do. A new holder starts with an empty [`Observations`], so delays count from its own observations and it never
 //! restarts many tasks at once. Differences from Swarm:
 //!
 //! - Tasks of a failed or drained node are replaced at once, without the restart delay.
@@ -30,10 +30,10 @@ mod task_state;
 mod usage;
 mod volume_sharers;
 
-pub use observations::Memory;
+pub use observations::Observations;
 pub use task_state::{TaskView, effective, is_complete, occupies};
 pub use usage::occupy;
-pub use volume_sharers::Sharers;
+pub use volume_sharers::VolumeSharers;
 
 use reconcile::Reconciler;
 
@@ -64,7 +64,7 @@ pub struct Desired {
 impl Desired {
     /// Parses the object of a service; `progress` is that of its last update. While the update is paused, the version
     /// from before it is desired: new tasks get that version, and tasks of the newer one are kept as long as they run.
-    pub fn now(object: &ServiceObject, progress: Option<&Progress>) -> Result<Self, SpecError> {
+    pub fn parse(object: &ServiceObject, progress: Option<&Progress>) -> Result<Self, SpecError> {
         let mut spec = ServiceSpec::read(&object.spec)?;
         let mut index = object.index;
         let mut ports = object.ports.clone();
@@ -113,7 +113,7 @@ impl Desired {
             ports.sort();
             ports
         };
-        let same_template = task.template.is(&self.template)
+        let same_template = task.template.matches(&self.template)
             || template_of(task).is_some_and(|template| template == self.spec.task_template);
         same_template && sorted(&task.ports) == sorted(&self.ports)
     }
@@ -143,7 +143,7 @@ pub struct Input<'a> {
     /// True if tasks with data on a lost node wait for it by default.
     pub waits_for_data: bool,
     /// The other services that mount volumes of this one.
-    pub sharers: &'a Sharers,
+    pub sharers: &'a VolumeSharers,
     /// Current time on both clocks.
     pub now: Now,
 }
@@ -170,7 +170,7 @@ impl Plan {
 pub fn reconcile(
     input: Input<'_>,
     cluster: &mut Cluster,
-    observations: &mut Memory,
+    observations: &mut Observations,
     ids: &mut dyn FnMut() -> TaskId,
 ) -> Plan {
     match input.desired {

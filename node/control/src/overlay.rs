@@ -1,7 +1,7 @@
 //! The overlay network plan of one node: the routes for its containers' packets, and the DNS names that they can
 //! resolve.
 //!
-//! [`assigned`] assigns addresses to containers, and [`plan`] derives everything else from the replicated state. The
+//! [`addresses`] assigns addresses to containers, and [`plan`] derives everything else from the replicated state. The
 //! daemon compares a [`Plan`] with what is set up, and changes what differs.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,9 +16,9 @@ use shoal_protocol::{NodeId, ObjectId, TaskId};
 /// Prefix of the name that resolves to all tasks of a service, instead of its virtual address. Source: Docker.
 const TASKS_PREFIX: &str = "tasks.";
 
-pub mod assigned;
+pub mod addresses;
 pub mod plan;
-pub mod resting;
+pub mod quarantine;
 pub mod standalone;
 
 /// Default limit for the size of a packet, in bytes: what fits into a packet of 1500 bytes between nodes after
@@ -53,7 +53,7 @@ pub struct Plan {
     /// Networks that containers of this node are attached to.
     pub networks: BTreeMap<ObjectId, PlannedNetwork>,
     /// Address blocks in those networks that belong to other nodes. No two blocks overlap.
-    pub away: BTreeMap<Share, NodeId>,
+    pub remote_shares: BTreeMap<Share, NodeId>,
     /// Addresses of tasks that have ended or were lost with their nodes, and that no container has taken since.
     /// Connections to them are reset.
     pub gone: BTreeSet<Ipv4Addr>,
@@ -64,7 +64,7 @@ pub struct Plan {
     pub stacks: BTreeMap<TaskId, String>,
     /// True while this node can still be downgraded to version 0.1. The DNS server of that version needs port 53 of
     /// each container, and its router provides no egress.
-    pub goes_back: bool,
+    pub may_downgrade: bool,
 }
 
 /// A network that containers of this node are attached to.
@@ -84,7 +84,7 @@ pub struct PlannedNetwork {
     /// Upper bound on the size of a packet in bytes.
     pub mtu: u16,
     /// Containers of this node in the network, by address.
-    pub here: BTreeMap<Ipv4Addr, TaskId>,
+    pub local_containers: BTreeMap<Ipv4Addr, TaskId>,
     /// Virtual addresses of services with the addresses of the tasks behind them; empty if no task is healthy.
     pub services: BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
     /// Names in lower case with the addresses that they resolve to: one virtual address, or those of tasks.
@@ -129,7 +129,7 @@ impl PlannedNetwork {
             gateway,
             ipv6: None,
             mtu: MTU_DEFAULT,
-            here: BTreeMap::new(),
+            local_containers: BTreeMap::new(),
             services: BTreeMap::new(),
             names: BTreeMap::new(),
             hosts: BTreeMap::new(),
@@ -147,14 +147,14 @@ impl PlannedNetwork {
 
 impl Plan {
     /// Returns the IPv6 block of the network that contains an IPv4 address, if it has one.
-    pub fn ipv6_beside(&self, address: Ipv4Addr) -> Option<Ipv6Subnet> {
-        self.networks.values().find(|network| network.subnet.holds(address))?.ipv6
+    pub fn ipv6_subnet_of(&self, address: Ipv4Addr) -> Option<Ipv6Subnet> {
+        self.networks.values().find(|network| network.subnet.contains(address))?.ipv6
     }
 
     /// Returns the IPv4 address from which an IPv6 address is derived. An IPv4 address is returned unchanged.
     pub fn ipv4_of(&self, address: IpAddr) -> Option<Ipv4Addr> {
         let of = |address, network: &PlannedNetwork| {
-            network.ipv6?.ipv4_of(address).filter(|ipv4| network.subnet.holds(*ipv4))
+            network.ipv6?.ipv4_of(address).filter(|ipv4| network.subnet.contains(*ipv4))
         };
         match address {
             IpAddr::V4(address) => Some(address),
@@ -165,17 +165,17 @@ impl Plan {
     /// Returns the node to whose share an address belongs; `None` if this is the local node or the address is unknown.
     pub fn node_of(&self, address: impl Into<IpAddr>) -> Option<NodeId> {
         let address = self.ipv4_of(address.into())?;
-        let (share, node) = self.away.range(..=Share { first: address, prefix: u8::MAX }).next_back()?;
-        share.subnet().holds(address).then_some(*node)
+        let (share, node) = self.remote_shares.range(..=Share { first: address, prefix: u8::MAX }).next_back()?;
+        share.subnet().contains(address).then_some(*node)
     }
 
     /// Returns the local container that has an address.
     pub fn container(&self, address: Ipv4Addr) -> Option<TaskId> {
-        self.networks.values().find_map(|network| network.here.get(&address).copied())
+        self.networks.values().find_map(|network| network.local_containers.get(&address).copied())
     }
 
     /// Returns whether a local container is attached to any network.
-    pub fn has(&self, task: TaskId) -> bool {
+    pub fn is_attached(&self, task: TaskId) -> bool {
         self.networks_of(task).next().is_some()
     }
 
@@ -204,9 +204,9 @@ impl Plan {
     }
 
     /// Returns the attachments of a local container.
-    pub fn places_of(&self, task: TaskId) -> Vec<Attachment> {
+    pub fn attachments_of(&self, task: TaskId) -> Vec<Attachment> {
         let attachment = |(id, network): (&ObjectId, &PlannedNetwork)| {
-            let (address, _) = network.here.iter().find(|(_, of)| **of == task)?;
+            let (address, _) = network.local_containers.iter().find(|(_, of)| **of == task)?;
             Some(Attachment {
                 network: *id,
                 name: network.name.clone(),
@@ -222,7 +222,7 @@ impl Plan {
     }
 
     fn networks_of(&self, client: TaskId) -> impl Iterator<Item = &PlannedNetwork> {
-        self.networks.values().filter(move |network| network.here.values().any(|task| *task == client))
+        self.networks.values().filter(move |network| network.local_containers.values().any(|task| *task == client))
     }
 
     /// Resolves a name for a container, in the first of its networks that knows the name. A name that ends with the
@@ -230,7 +230,7 @@ impl Plan {
     ///
     /// The networks of the container's own stack come first, then all others by name, as with Docker. So two copies of
     /// an application that share a proxy's network do not find each other's services.
-    pub fn look_up(&self, client: TaskId, name: &str) -> Lookup {
+    pub fn resolve(&self, client: TaskId, name: &str) -> Lookup {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let stack = self.stacks.get(&client);
         let mut networks: Vec<&PlannedNetwork> = self.networks_of(client).collect();
@@ -242,14 +242,14 @@ impl Plan {
 
     /// Returns the IPv6 addresses derived from `addresses`, without those whose network has no IPv6.
     pub fn to_ipv6(&self, addresses: &[Ipv4Addr]) -> Vec<Ipv6Addr> {
-        addresses.iter().filter_map(|address| Some(self.ipv6_beside(*address)?.ipv6_of(*address))).collect()
+        addresses.iter().filter_map(|address| Some(self.ipv6_subnet_of(*address)?.ipv6_of(*address))).collect()
     }
 
     /// Returns the full name of the task at an address, as seen by a container. Returns `Some(None)` if the address is
     /// in a network of the container but belongs to no task, and `None` if it is in none of its networks.
-    pub fn name_of(&self, client: TaskId, address: impl Into<IpAddr>) -> Option<Option<String>> {
+    pub fn reverse_lookup(&self, client: TaskId, address: impl Into<IpAddr>) -> Option<Option<String>> {
         let address = self.ipv4_of(address.into())?;
-        let network = self.networks_of(client).find(|network| network.subnet.holds(address))?;
+        let network = self.networks_of(client).find(|network| network.subnet.contains(address))?;
         Some(network.tasks.get(&address).map(|name| format!("{name}.{}", network.name)))
     }
 }
@@ -267,19 +267,19 @@ mod tests {
     fn plan() -> Plan {
         let names = [("web", vec![254]), ("tasks.web", vec![2, 9]), ("web.1.x", vec![2]), ("gone", vec![])];
         let network = PlannedNetwork {
-            here: BTreeMap::from([(address(2), ASKER)]),
+            local_containers: BTreeMap::from([(address(2), ASKER)]),
             names: names.map(|(name, of)| (name.to_owned(), of.into_iter().map(address).collect())).into(),
             tasks: BTreeMap::from([(address(2), "web.1.x".to_owned())]),
             ..PlannedNetwork::new("Skynet".to_owned(), "10.0.1.0/24".parse().unwrap(), address(1))
         };
         let other = PlannedNetwork { names: BTreeMap::from([("db".to_owned(), BTreeSet::new())]), ..network.clone() };
-        let other = PlannedNetwork { name: "other".to_owned(), here: BTreeMap::new(), ..other };
+        let other = PlannedNetwork { name: "other".to_owned(), local_containers: BTreeMap::new(), ..other };
         let away = [
             (Share { first: address(8), prefix: 30 }, NodeId(1)),
             (Share { first: address(16), prefix: 32 }, NodeId(2)),
         ];
         let networks = BTreeMap::from([(ObjectId(1), network), (ObjectId(2), other)]);
-        Plan { networks, away: away.into(), ..Plan::default() }
+        Plan { networks, remote_shares: away.into(), ..Plan::default() }
     }
 
     /// Returns the same plan, but with IPv6 in the first network.
@@ -296,11 +296,11 @@ mod tests {
     #[test]
     fn a_container_has_an_attachment_in_each_of_its_networks() {
         let plan = with_ipv6();
-        let places = plan.places_of(ASKER);
+        let places = plan.attachments_of(ASKER);
         let [attachment] = &places[..] else { panic!("{places:?}") };
         assert_eq!((attachment.network, &*attachment.name, attachment.address), (ObjectId(1), "Skynet", address(2)));
         assert_eq!((attachment.gateway, attachment.mtu, attachment.ipv6.is_some()), (address(1), MTU_DEFAULT, true));
-        assert_eq!(plan.places_of(TaskId(8)), []);
+        assert_eq!(plan.attachments_of(TaskId(8)), []);
     }
 
     #[test]
@@ -309,9 +309,9 @@ mod tests {
         assert_eq!(plan.to_ipv6(&[address(9), Ipv4Addr::new(10, 0, 2, 9)]), [ipv6(9)], "the second is in no network");
         assert_eq!(without.to_ipv6(&[address(9)]), [] as [Ipv6Addr; 0]);
         assert_eq!((plan.node_of(ipv6(8)), without.node_of(ipv6(8))), (Some(NodeId(1)), None));
-        assert_eq!(plan.name_of(ASKER, ipv6(2)), Some(Some("web.1.x.Skynet".to_owned())));
+        assert_eq!(plan.reverse_lookup(ASKER, ipv6(2)), Some(Some("web.1.x.Skynet".to_owned())));
         let elsewhere = Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0x0a00, 0x0202);
-        assert_eq!((plan.ipv4_of(elsewhere.into()), plan.name_of(ASKER, elsewhere)), (None, None));
+        assert_eq!((plan.ipv4_of(elsewhere.into()), plan.reverse_lookup(ASKER, elsewhere)), (None, None));
     }
 
     #[test]
@@ -330,13 +330,13 @@ mod tests {
             ("example.org", None),
         ] {
             let want = want.map_or(Lookup::Unknown, |want| Lookup::Addresses(want.into_iter().map(address).collect()));
-            assert_eq!(plan.look_up(ASKER, name), want, "{name}");
+            assert_eq!(plan.resolve(ASKER, name), want, "{name}");
         }
-        assert_eq!(plan.look_up(TaskId(8), "web"), Lookup::Unknown, "it is in no network");
+        assert_eq!(plan.resolve(TaskId(8), "web"), Lookup::Unknown, "it is in no network");
         for (last, want) in [(2, Some(Some("web.1.x.Skynet"))), (3, Some(None))] {
-            assert_eq!(plan.name_of(ASKER, address(last)), want.map(|name| name.map(str::to_owned)), "{last}");
+            assert_eq!(plan.reverse_lookup(ASKER, address(last)), want.map(|name| name.map(str::to_owned)), "{last}");
         }
-        assert_eq!(plan.name_of(ASKER, Ipv4Addr::new(10, 0, 2, 2)), None);
+        assert_eq!(plan.reverse_lookup(ASKER, Ipv4Addr::new(10, 0, 2, 2)), None);
     }
 
     #[test]
@@ -347,7 +347,7 @@ mod tests {
                 names.iter().map(|(name, last)| ((*name).to_owned(), BTreeSet::from([address(*last)]))).collect()
             };
             PlannedNetwork {
-                here: BTreeMap::from([(address(2), ASKER)]),
+                local_containers: BTreeMap::from([(address(2), ASKER)]),
                 names: map(names),
                 hosts: map(hosts),
                 stack: stack.to_owned(),
@@ -370,7 +370,7 @@ mod tests {
             (&shared, "F00", 2, 9),
         ] {
             let want = Lookup::Addresses(vec![Ipv4Addr::new(10, 0, third, last)]);
-            assert_eq!(plan.look_up(ASKER, name), want, "{name}");
+            assert_eq!(plan.resolve(ASKER, name), want, "{name}");
         }
     }
 

@@ -11,7 +11,7 @@ use shoal_protocol::NodeId;
 /// A consumer of a limited resource.
 pub trait Source: Ord + Clone {
     /// Returns true for a local user. A part of the total is reserved for these.
-    fn is_own(&self) -> bool {
+    fn is_local(&self) -> bool {
         false
     }
 }
@@ -30,19 +30,19 @@ pub struct Limits {
     /// Limit for all sources together.
     pub total: usize,
     /// Limit for one source.
-    pub each: usize,
+    pub per_source: usize,
     /// The part of the total that is reserved for local users. One local user may use the total minus this amount.
-    pub own: usize,
+    pub local_reserve: usize,
 }
 
 impl Limits {
     /// Returns limits without a reserve for local users.
     pub const fn new(total: usize, each: usize) -> Self {
-        Self { total, each, own: 0 }
+        Self { total, per_source: each, local_reserve: 0 }
     }
 
     fn share(&self, source: &impl Source) -> usize {
-        if source.is_own() { self.total - self.own } else { self.each }
+        if source.is_local() { self.total - self.local_reserve } else { self.per_source }
     }
 }
 
@@ -68,30 +68,30 @@ impl<S: Source> Quota<S> {
     }
 
     /// Returns whether a source uses anything.
-    pub fn has(&self, source: &S) -> bool {
+    pub fn is_used_by(&self, source: &S) -> bool {
         self.used.contains_key(source)
     }
 
     /// Acquires an amount for a source. Returns false, and acquires nothing, if that would exceed a limit.
-    pub fn take(&mut self, source: &S, amount: usize) -> bool {
-        let Limits { total, own, .. } = self.limits;
-        let is_left = self.total + amount <= total && (source.is_own() || self.remote_total + amount <= total - own);
+    pub fn try_acquire(&mut self, source: &S, amount: usize) -> bool {
+        let Limits { total, local_reserve: own, .. } = self.limits;
+        let is_left = self.total + amount <= total && (source.is_local() || self.remote_total + amount <= total - own);
         let fits = is_left && !self.exceeds(source, amount);
         if fits {
-            self.count(source, amount);
+            self.force_acquire(source, amount);
         }
         fits
     }
 
     /// Acquires an amount without checking the limits, for callers that enforce them by eviction.
-    pub fn count(&mut self, source: &S, amount: usize) {
+    pub fn force_acquire(&mut self, source: &S, amount: usize) {
         *self.used.entry(source.clone()).or_default() += amount;
         self.total += amount;
-        self.remote_total += if source.is_own() { 0 } else { amount };
+        self.remote_total += if source.is_local() { 0 } else { amount };
     }
 
     /// Releases an amount that a source had acquired.
-    pub fn give_back(&mut self, source: &S, amount: usize) {
+    pub fn release(&mut self, source: &S, amount: usize) {
         let Some(used) = self.used.get_mut(source) else { return };
         let amount = amount.min(*used);
         *used -= amount;
@@ -99,7 +99,7 @@ impl<S: Source> Quota<S> {
             self.used.remove(source);
         }
         self.total -= amount;
-        self.remote_total -= if source.is_own() { 0 } else { amount };
+        self.remote_total -= if source.is_local() { 0 } else { amount };
     }
 
     /// Returns whether a source would exceed its share if it acquired `more`.
@@ -108,7 +108,7 @@ impl<S: Source> Quota<S> {
     }
 
     /// Returns a source that has more than its share, if there is one.
-    pub fn greedy(&self) -> Option<&S> {
+    pub fn source_over_share(&self) -> Option<&S> {
         self.used.iter().find(|(source, used)| **used > self.limits.share(*source)).map(|(source, _)| source)
     }
 }
@@ -124,19 +124,19 @@ mod tests {
     struct User(u8);
 
     impl Source for User {
-        fn is_own(&self) -> bool {
+        fn is_local(&self) -> bool {
             self.0 < 10
         }
     }
 
     /// Takes one at a time until nothing is left for the user.
     fn take_all(quota: &mut Quota<User>, user: u8) -> usize {
-        (0..1000).take_while(|_| quota.take(&User(user), 1)).count()
+        (0..1000).take_while(|_| quota.try_acquire(&User(user), 1)).count()
     }
 
     #[test]
     fn one_source_cannot_starve_the_others() {
-        let limits = Limits { total: 100, each: 25, own: 10 };
+        let limits = Limits { total: 100, per_source: 25, local_reserve: 10 };
         for (name, users, want) in [
             ("one stranger", &[11, 12, 1][..], &[25, 25, 50][..]),
             ("all strangers", &[11, 12, 13, 14, 15, 1], &[25, 25, 25, 15, 0, 10]),
@@ -152,13 +152,13 @@ mod tests {
     #[test]
     fn acquiring_is_all_or_nothing() {
         let mut quota = Quota::new(Limits::new(100, 50));
-        assert!(quota.take(&User(11), 30));
-        assert!(!quota.take(&User(11), 21));
-        assert!(quota.take(&User(11), 20));
-        assert!(quota.take(&User(12), 50));
-        assert!(!quota.take(&User(13), 1));
-        quota.give_back(&User(11), 1);
-        assert!(quota.take(&User(13), 1));
+        assert!(quota.try_acquire(&User(11), 30));
+        assert!(!quota.try_acquire(&User(11), 21));
+        assert!(quota.try_acquire(&User(11), 20));
+        assert!(quota.try_acquire(&User(12), 50));
+        assert!(!quota.try_acquire(&User(13), 1));
+        quota.release(&User(11), 1);
+        assert!(quota.try_acquire(&User(13), 1));
     }
 
     proptest! {
@@ -166,25 +166,25 @@ mod tests {
         fn sources_never_have_more_than_the_total(
             steps in prop::collection::vec((any::<bool>(), 0u8..20, 1usize..9), 0..200),
         ) {
-            let limits = Limits { total: 40, each: 8, own: 5 };
+            let limits = Limits { total: 40, per_source: 8, local_reserve: 5 };
             let mut quota = Quota::new(limits);
             let mut taken = Vec::new();
             for (takes, user, amount) in steps {
-                if takes && quota.take(&User(user), amount) {
+                if takes && quota.try_acquire(&User(user), amount) {
                     taken.push((User(user), amount));
                 } else if !takes && !taken.is_empty() {
                     let (user, amount) = taken.swap_remove(usize::from(user) % taken.len());
-                    quota.give_back(&user, amount);
+                    quota.release(&user, amount);
                 }
                 let sum = |own: bool| {
-                    taken.iter().filter(|(user, _)| own || !user.is_own()).map(|(_, amount)| amount).sum::<usize>()
+                    taken.iter().filter(|(user, _)| own || !user.is_local()).map(|(_, amount)| amount).sum::<usize>()
                 };
                 prop_assert_eq!((quota.total, quota.remote_total), (sum(true), sum(false)));
-                prop_assert!(quota.total <= limits.total && quota.remote_total <= limits.total - limits.own);
-                prop_assert_eq!(quota.greedy(), None);
+                prop_assert!(quota.total <= limits.total && quota.remote_total <= limits.total - limits.local_reserve);
+                prop_assert_eq!(quota.source_over_share(), None);
             }
             for (user, amount) in taken {
-                quota.give_back(&user, amount);
+                quota.release(&user, amount);
             }
             prop_assert!(quota.used.is_empty() && quota.total == 0 && quota.remote_total == 0);
         }

@@ -61,7 +61,7 @@ impl Validity {
 
 /// Returns whether a new certificate may replace the present one. An expired one is accepted only if it expires later
 /// than the present one: this node's clock may be ahead, so that all certificates look expired.
-pub fn is_useful(new: WallTime, present: WallTime, now: WallTime) -> bool {
+pub fn may_replace(new: WallTime, present: WallTime, now: WallTime) -> bool {
     new > now.min(present)
 }
 
@@ -69,7 +69,7 @@ pub fn is_useful(new: WallTime, present: WallTime, now: WallTime) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
     /// This node signs the certificate itself: it is a manager and has the root's key.
-    Itself,
+    Local,
     /// A connected manager signs the certificate.
     Manager(NodeId),
 }
@@ -154,14 +154,14 @@ impl Renewal {
     }
 
     fn choose(&mut self, managers: &BTreeSet<NodeId>, signs: bool) -> Option<Source> {
-        if signs && self.last_source != Some(Source::Itself) {
-            return Some(Source::Itself);
+        if signs && self.last_source != Some(Source::Local) {
+            return Some(Source::Local);
         }
         let others: Vec<Source> = managers.iter().copied().map(Source::Manager).collect();
         let fresh: Vec<Source> = others.iter().copied().filter(|source| Some(*source) != self.last_source).collect();
         let pool = if fresh.is_empty() { others } else { fresh };
         match pool.len() {
-            0 => signs.then_some(Source::Itself),
+            0 => signs.then_some(Source::Local),
             count => pool.get(self.random.random_range(0..count)).copied(),
         }
     }
@@ -180,7 +180,7 @@ fn nanos(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Source::{Itself, Manager};
+    use Source::{Local, Manager};
 
     const DAY: u64 = 86_400;
     const A: NodeId = NodeId(1);
@@ -226,8 +226,8 @@ mod tests {
             ("too early", &[A][..], false, at(59, DAY - 1), None),
             ("due", &[A], false, at(60, 0), Some(Manager(A))),
             ("nobody there", &[], false, at(60, 0), None),
-            ("a manager asks itself", &[A], true, at(60, 0), Some(Itself)),
-            ("over, but a manager needs nobody", &[], true, at(200, 0), Some(Itself)),
+            ("a manager asks itself", &[A], true, at(60, 0), Some(Local)),
+            ("over, but a manager needs nobody", &[], true, at(200, 0), Some(Local)),
         ] {
             let managers = managers.iter().copied().collect();
             assert_eq!(renewal().poll(&managers, signs, now), want, "{name}");
@@ -300,11 +300,11 @@ mod tests {
     fn a_manager_that_cannot_sign_asks_others() {
         let mut renewal = renewal();
         let managers = BTreeSet::from([A]);
-        assert_eq!(renewal.poll(&managers, true, at(60, 0)), Some(Itself));
+        assert_eq!(renewal.poll(&managers, true, at(60, 0)), Some(Local));
         renewal.failed(at(60, 0).time);
         assert_eq!(renewal.poll(&managers, true, at(60, 120)), Some(Manager(A)));
         renewal.failed(at(60, 120).time);
-        assert_eq!(renewal.poll(&managers, true, at(61, 0)), Some(Itself));
+        assert_eq!(renewal.poll(&managers, true, at(61, 0)), Some(Local));
     }
 
     #[test]

@@ -29,7 +29,7 @@ pub struct Route {
     /// Healthy running tasks behind the port.
     pub backends: BTreeMap<TaskId, Backend>,
     /// True if there will be backends soon, because tasks are starting or being replaced. Clients wait for them.
-    pub is_awaited: bool,
+    pub expects_backends: bool,
 }
 
 /// A task behind a published port.
@@ -55,7 +55,7 @@ pub struct Backend {
 pub fn route_table(store: &Store, health: impl Fn(NodeId) -> Health) -> RouteTable {
     let mut table = RouteTable::new();
     // In the host's network namespace, tasks open their ports themselves.
-    let is_routed = |spec: &ServiceSpec| NodeNetwork::among(spec.networks()) == NodeNetwork::Bridge;
+    let is_routed = |spec: &ServiceSpec| NodeNetwork::from_attachments(spec.networks()) == NodeNetwork::Bridge;
     for (service, object, spec) in store.services().filter(|(_, _, spec)| is_routed(spec)) {
         add_routes(&mut table, service, &spec.name, &object.ports, &spec.labels, store, &health);
     }
@@ -82,11 +82,11 @@ fn add_routes(
         return;
     }
     let settings = PortSettings::from_labels(labels);
-    let on_loss = OnNodeLoss::in_force(labels, false); // the cluster's rule only makes a long wait longer
+    let on_loss = OnNodeLoss::effective(labels, false); // the cluster's rule only makes a long wait longer
     let is_awaited = store.slots(service).any(|(_, slot)| expects_backend(slot, on_loss, store, health));
     let route = |published: PublishedPort| {
         let settings = settings.get(&published).copied().unwrap_or_default();
-        Route { service, settings, backends: BTreeMap::new(), is_awaited }
+        Route { service, settings, backends: BTreeMap::new(), expects_backends: is_awaited }
     };
     let mut routes: RouteTable = ports.iter().map(|port| (port.published(), route(port.published()))).collect();
     for (number, slot) in store.slots(service) {
@@ -116,7 +116,7 @@ fn expects_backend(slot: &Slot, on_loss: OnNodeLoss, store: &Store, health: &imp
             match health(node) {
                 // The task is started elsewhere at once, unless its node is waited for: that may take long.
                 Health::Failed | Health::Left => {
-                    on_loss.patience(report.is_some_and(|report| report.keeps_data)) == Some(Duration::ZERO)
+                    on_loss.timeout(report.is_some_and(|report| report.keeps_data)) == Some(Duration::ZERO)
                 }
                 Health::Unknown
                 | Health::Alive

@@ -23,7 +23,7 @@ mod rank;
 mod spread;
 
 pub use filter::{Filter, Refusals};
-pub use generic_resources::{GenericUsage, beyond, conflict};
+pub use generic_resources::{GenericUsage, conflict, difference};
 
 use spread::{Branches, Tree};
 
@@ -199,7 +199,7 @@ impl Cluster {
         for port in resources.extra_host_ports(other) {
             *usage.host_ports.entry(port).or_default() += 1;
         }
-        usage.generic.add(&beyond(resources.generic, other.generic));
+        usage.generic.add(&difference(resources.generic, other.generic));
     }
 
     /// Removes a task from a node's account, except for the resources that it shares with `other`, which stays.
@@ -212,7 +212,7 @@ impl Cluster {
         for port in resources.extra_host_ports(other) {
             decrement(&mut usage.host_ports, port);
         }
-        usage.generic.remove(&beyond(resources.generic, other.generic));
+        usage.generic.remove(&difference(resources.generic, other.generic));
     }
 
     /// Removes a task from a node's account. The arguments have to be those given to [`Cluster::occupy`].
@@ -310,7 +310,7 @@ impl<'a> Request<'a> {
         Self {
             service,
             reservations: Reservations::clone(&template.resources.reservations),
-            generic: generic::wanted(&template.resources.reservations.generic_resources),
+            generic: generic::requested_counts(&template.resources.reservations.generic_resources),
             ports,
             constraints: template.placement.constraints.iter().map(|text| text.parse().ok()).collect(),
             platforms: &template.placement.platforms,

@@ -2,7 +2,7 @@
 //!
 //! Records arrive from other nodes, from anti-entropy and from disk, and all of them go through [`Store::merge`], which
 //! also decodes their values. The store does not know which node it is on, which nodes are alive or what time it is.
-//! Its caller has to check records of other nodes with [`authority`] first.
+//! Its caller has to check records of other nodes with [`authorize`] first.
 //!
 //! Two kinds of records are stored without counting as a part of the replicated state, so they are not in its digests:
 //!
@@ -30,7 +30,7 @@ mod sync;
 mod tests;
 mod tombstones;
 
-pub use acceptance::{RecordError, authority, check};
+pub use acceptance::{RecordError, authorize, check};
 pub(crate) use sync::SUMMARIES_MAX;
 pub use tombstones::Tombstones;
 
@@ -130,7 +130,7 @@ impl Store {
         }
     }
 
-    /// Merges a record from any source. The caller has checked with [`authority`] that the sender may send it.
+    /// Merges a record from any source. The caller has checked with [`authorize`] that the sender may send it.
     pub fn merge(&mut self, record: &Record) -> Merged {
         if let Err(error) = self.admit(record) {
             return Merged::Refused(error);
@@ -155,7 +155,7 @@ impl Store {
         let body = value
             .map(|value| {
                 value.check(&key)?;
-                Ok::<_, PutError>(value.seal()?)
+                Ok::<_, PutError>(value.encode()?)
             })
             .transpose()?;
         let record = Record { key, stamp, author, schema: SCHEMA, body };

@@ -1,8 +1,8 @@
 //! Runs the tasks of one node: turns what the cluster wants and what the driver reports into driver calls and status.
 //!
-//! [`Agent`] manages all tasks of a node. [`life`] is the state machine of a single task, [`admission`] decides whether
+//! [`Agent`] manages all tasks of a node. [`lifecycle`] is the state machine of a single task, [`admission`] decides whether
 //! the node has room for it, [`plan`] resolves what the driver needs, and [`health`] evaluates health checks. Which
-//! task runs on which node is decided elsewhere and arrives as [`Wanted`].
+//! task runs on which node is decided elsewhere and arrives as [`Assignment`].
 //!
 //! A node prepares a task only once it has the version of the service that the task was created for, since names and
 //! volumes may depend on it.
@@ -18,7 +18,7 @@ use shoal_protocol::spec::{ContainerSpec, Limits, LogDriver, NodeNetwork, PortCo
 use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId, TaskId, WallTime};
 
 pub use agent::{Agent, AgentAction};
-pub use assignment::{NodeIdentity, ServiceAnnotations, Wanted};
+pub use assignment::{Assignment, NodeIdentity, ServiceAnnotations};
 use health::HealthStatus;
 
 use crate::overlay::Attachment;
@@ -27,7 +27,7 @@ pub mod admission;
 mod agent;
 mod assignment;
 pub mod health;
-pub mod life;
+pub mod lifecycle;
 pub mod plan;
 
 /// Everything a driver needs to run one task, with spec, identity and environment resolved.
@@ -101,9 +101,9 @@ pub struct PlannedFile {
 /// The connection draining before a container gets its stop signal. Both times are zero unless other tasks of the
 /// service serve meanwhile.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Farewell {
+pub struct PreStop {
     /// Minimum time for which the container keeps running, so that other nodes learn not to open new connections to it.
-    pub notice: Duration,
+    pub delay: Duration,
     /// Maximum time to wait for the container's open connections to end.
     pub drain: Duration,
     /// A process of the container if it is in an overlay network, where it has connections that this node does not
@@ -134,13 +134,13 @@ pub enum DriverCall {
         /// Grace period of the container's plan, or an estimate of it. The timeout of the call is derived from it.
         grace: Duration,
         /// Steps before the stop signal is sent.
-        farewell: Farewell,
+        pre_stop: PreStop,
     },
     /// Removes a container and everything that belongs to it. Idempotent.
     Remove(TaskId),
     /// Cancels the pull that the task's outstanding call waits for, because the task is no longer wanted. That call is
     /// then answered; this one gets no answer of its own.
-    GiveUp(TaskId),
+    CancelPull(TaskId),
 }
 
 /// A running container.
@@ -161,7 +161,7 @@ pub struct Running {
     pub keeps_data: bool,
 }
 
-/// A report of a driver about one task. Every call but [`DriverCall::GiveUp`] is answered by exactly one report.
+/// A report of a driver about one task. Every call but [`DriverCall::CancelPull`] is answered by exactly one report.
 /// [`DriverReport::Pulling`], [`DriverReport::Exited`] and [`DriverReport::Health`] answer no call and may arrive at
 /// any time.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -182,7 +182,7 @@ pub enum DriverReport {
     },
     /// The container could not be prepared yet, because something it needs is not available. The call has to be
     /// repeated.
-    NotYet {
+    RetryLater {
         /// Reason to show to users.
         reason: String,
     },
@@ -223,7 +223,7 @@ pub enum DriverReport {
 
 /// A container of this node that the driver found when the daemon started.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
+pub struct FoundContainer {
     /// Task for which the container was created.
     pub task: TaskId,
     /// Service of the task.

@@ -31,7 +31,7 @@ pub use suspicion::PROBE_TIMEOUT;
 pub use ticks::TICK_EVERY;
 
 use crate::token_bucket::TokenBucket;
-use crate::wiring::Wiring;
+use crate::topology::Topology;
 use suspicion::Suspicion;
 use ticks::Ticks;
 
@@ -94,7 +94,7 @@ const IDLE_PAUSE: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// An authenticated frame of any kind arrived from a node.
-    Heard {
+    FrameReceived {
         /// Node that sent the frame.
         node: NodeId,
     },
@@ -121,7 +121,7 @@ pub enum Event {
         node: NodeId,
     },
     /// The result of an [`Action::Probe`].
-    Probe {
+    ProbeResult {
         /// Node that was probed.
         node: NodeId,
         /// Request ID of the probe.
@@ -129,8 +129,8 @@ pub enum Event {
         /// True if the node answered on a fresh connection.
         alive: bool,
     },
-    /// The result of an [`Action::AskProbe`].
-    Probed {
+    /// The result of an [`Action::IndirectProbe`].
+    IndirectProbeResult {
         /// Node that made the probe.
         by: NodeId,
         /// Node that was probed.
@@ -141,20 +141,20 @@ pub enum Event {
         alive: bool,
     },
     /// A node announced that it is going away.
-    Farewell {
+    Departure {
         /// Node that is going away.
         node: NodeId,
         /// True if the node will be back.
         restarting: bool,
     },
     /// The members or their links changed. This node is among them.
-    Members(Wiring),
+    Members(Topology),
     /// The manager that this node follows tells which members are not alive.
     Reported(BTreeMap<NodeId, Absence>),
     /// The list of voters, the nodes whose majority grants leases, changed.
     Voters(BTreeSet<NodeId>),
     /// Something happened at this node that is not part of an idle cluster's routine.
-    Stir,
+    Activity,
     /// Time has passed; due at [`View::poll_timeout`]. Its lateness is this node's scheduling delay.
     Tick,
 }
@@ -175,7 +175,7 @@ pub enum Action {
         request: u64,
     },
     /// Ask another node to probe a node.
-    AskProbe {
+    IndirectProbe {
         /// Node that should make the probe.
         via: NodeId,
         /// Node to probe.
@@ -184,7 +184,7 @@ pub enum Action {
         request: u64,
     },
     /// Tell the managers that a node has fallen silent, as they may not watch it closely.
-    TellManagers {
+    ReportSilent {
         /// Node that has fallen silent.
         node: NodeId,
     },
@@ -239,7 +239,7 @@ pub struct View {
     /// Nodes with an open connection, including those not listed yet.
     connected: BTreeSet<NodeId>,
     voters: BTreeSet<NodeId>,
-    topology: Wiring,
+    topology: Topology,
     is_spoke: bool,
     /// The members that are not alive according to a manager. Only spokes use this.
     reported: BTreeMap<NodeId, Absence>,
@@ -264,7 +264,7 @@ impl View {
             suspects: BTreeSet::new(),
             connected: BTreeSet::new(),
             voters: BTreeSet::new(),
-            topology: Wiring::default(),
+            topology: Topology::default(),
             is_spoke: false,
             reported: BTreeMap::new(),
             ticks: Ticks::new(now),
@@ -280,18 +280,20 @@ impl View {
     /// Processes an event.
     pub fn handle_event(&mut self, event: Event, now: Time) {
         match event {
-            Event::Heard { node } => self.mark_alive(node, now),
+            Event::FrameReceived { node } => self.mark_alive(node, now),
             Event::Connected { node } => self.on_connected(node, now),
             Event::Disconnected { node } => self.on_disconnected(node, now),
             Event::Incompatible { node } => self.on_incompatible(node, now),
             Event::Silent { by, node } => self.on_silent(by, node, now),
-            Event::Probe { node, request, alive } => self.on_probe_result(node, request, alive, now),
-            Event::Probed { by, node, request, alive } => self.on_indirect_probe_result(by, node, request, alive, now),
-            Event::Farewell { node, restarting } => self.on_departure(node, restarting, now),
+            Event::ProbeResult { node, request, alive } => self.on_probe_result(node, request, alive, now),
+            Event::IndirectProbeResult { by, node, request, alive } => {
+                self.on_indirect_probe_result(by, node, request, alive, now)
+            }
+            Event::Departure { node, restarting } => self.on_departure(node, restarting, now),
             Event::Members(topology) => self.on_members(topology, now),
             Event::Reported(absent) => self.on_reported(absent, now),
             Event::Voters(voters) => self.voters = voters,
-            Event::Stir => self.ticks.record_activity(now),
+            Event::Activity => self.ticks.record_activity(now),
             Event::Tick => self.on_tick(now),
         }
         if !self.suspects.is_empty() {

@@ -99,14 +99,14 @@ impl Purpose {
 
 /// A node's keys in the form in which they are on disk: sealed if the membership has a lock, else in the clear.
 #[derive(Clone, PartialEq, Eq)]
-pub struct AtRest {
+pub struct KeysAtRest {
     /// The node's key pair.
     pub identity: Vec<u8>,
     /// The node's membership.
     pub membership: Vec<u8>,
 }
 
-impl AtRest {
+impl KeysAtRest {
     /// Converts a node's keys to the form for the disk.
     pub fn new(key: &NodeKey, membership: &Membership) -> Result<Self, IdentityError> {
         let identity = key.to_bytes();
@@ -122,7 +122,7 @@ impl AtRest {
     }
 
     /// Returns the node that sealed keys belong to; `None` if they are in the clear.
-    pub fn sealed_of(identity: &[u8]) -> Option<NodeId> {
+    pub fn sealed_node_id(identity: &[u8]) -> Option<NodeId> {
         let node = identity.strip_prefix(MAGIC)?.first_chunk::<NODE_BYTES>()?;
         Some(NodeId(u128::from_le_bytes(*node)))
     }
@@ -133,7 +133,7 @@ impl AtRest {
         membership: &[u8],
         unlock: Option<&UnlockKey>,
     ) -> Result<(NodeKey, Membership), IdentityError> {
-        let Some(node) = Self::sealed_of(identity) else {
+        let Some(node) = Self::sealed_node_id(identity) else {
             return Ok((NodeKey::from_bytes(identity)?, Membership::from_bytes(membership)?));
         };
         let unlock = unlock.ok_or(IdentityError::Locked)?;
@@ -143,7 +143,7 @@ impl AtRest {
     }
 }
 
-impl fmt::Debug for AtRest {
+impl fmt::Debug for KeysAtRest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("AtRest(…)")
     }
@@ -213,46 +213,46 @@ mod tests {
     fn a_locked_managers_disk_shows_no_key() {
         let (key, membership) = locked();
         let lock = membership.lock.clone().unwrap();
-        let at_rest = AtRest::new(&key, &membership).unwrap();
-        assert_eq!(AtRest::sealed_of(&at_rest.identity), Some(key.node_id()));
+        let at_rest = KeysAtRest::new(&key, &membership).unwrap();
+        assert_eq!(KeysAtRest::sealed_node_id(&at_rest.identity), Some(key.node_id()));
         let manager_key = membership.manager_key.clone().unwrap();
         for bytes in [&at_rest.identity, &at_rest.membership] {
             for secret in [&key.to_bytes()[..32], &manager_key.0, &lock.key.0] {
                 assert!(!shows(bytes, secret));
             }
         }
-        let (opened, place) = AtRest::open(&at_rest.identity, &at_rest.membership, Some(&lock.key)).unwrap();
+        let (opened, place) = KeysAtRest::open(&at_rest.identity, &at_rest.membership, Some(&lock.key)).unwrap();
         assert_eq!((opened.node_id(), &place), (key.node_id(), &membership));
 
         // Without a lock the keys are in the clear and open without an unlock key.
         let open = Membership { lock: None, ..membership };
-        let plain = AtRest::new(&key, &open).unwrap();
+        let plain = KeysAtRest::new(&key, &open).unwrap();
         assert!(shows(&plain.identity, &key.to_bytes()) && shows(&plain.membership, &manager_key.0));
-        assert_eq!(AtRest::sealed_of(&plain.identity), None);
-        assert_eq!(AtRest::open(&plain.identity, &plain.membership, None).unwrap().1, open);
+        assert_eq!(KeysAtRest::sealed_node_id(&plain.identity), None);
+        assert_eq!(KeysAtRest::open(&plain.identity, &plain.membership, None).unwrap().1, open);
     }
 
     #[test]
     fn sealed_keys_are_bound_to_their_unlock_key_and_purpose() {
         let (key, membership) = locked();
         let lock = membership.lock.clone().unwrap();
-        let AtRest { identity, membership: place } = AtRest::new(&key, &membership).unwrap();
+        let KeysAtRest { identity, membership: place } = KeysAtRest::new(&key, &membership).unwrap();
         let (other_key, other) = locked();
-        let others = AtRest::new(&other_key, &Membership { lock: Some(lock.clone()), ..other }).unwrap();
+        let others = KeysAtRest::new(&other_key, &Membership { lock: Some(lock.clone()), ..other }).unwrap();
         let mut renamed = identity.clone();
         renamed[MAGIC.len()] ^= 1;
         let mut damaged = place.clone();
         *damaged.last_mut().unwrap() ^= 1;
         let unlock = Some(&lock.key);
         for (name, opened) in [
-            ("no key", AtRest::open(&identity, &place, None)),
-            ("another key", AtRest::open(&identity, &place, Some(&UnlockKey::generate().unwrap()))),
-            ("another node's", AtRest::open(&identity, &others.membership, unlock)),
-            ("renamed", AtRest::open(&renamed, &place, unlock)),
-            ("damaged", AtRest::open(&identity, &damaged, unlock)),
-            ("swapped", AtRest::open(&identity, &identity, unlock)),
-            ("cut off", AtRest::open(&identity[..40], &place, unlock)),
-            ("nothing", AtRest::open(&identity, &[], unlock)),
+            ("no key", KeysAtRest::open(&identity, &place, None)),
+            ("another key", KeysAtRest::open(&identity, &place, Some(&UnlockKey::generate().unwrap()))),
+            ("another node's", KeysAtRest::open(&identity, &others.membership, unlock)),
+            ("renamed", KeysAtRest::open(&renamed, &place, unlock)),
+            ("damaged", KeysAtRest::open(&identity, &damaged, unlock)),
+            ("swapped", KeysAtRest::open(&identity, &identity, unlock)),
+            ("cut off", KeysAtRest::open(&identity[..40], &place, unlock)),
+            ("nothing", KeysAtRest::open(&identity, &[], unlock)),
         ] {
             assert!(opened.is_err(), "{name}");
         }

@@ -49,7 +49,7 @@ pub enum BackupError {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Backup {
     /// Time at which the backup was made.
-    pub made: WallTime,
+    pub created: WallTime,
     /// The managers' key, which opens the secrets in the records.
     pub key: ManagerKey,
     /// Position in the catalog up to which the records have every acknowledged write.
@@ -70,7 +70,7 @@ impl Backup {
     /// Returns the object of the cluster that was backed up.
     pub fn cluster(&self) -> Result<ClusterObject, BackupError> {
         let record = self.records.iter().find(|record| record.key == Key::Cluster).ok_or(BackupError::NotABackup)?;
-        match Value::open(record) {
+        match Value::from_record(record) {
             Ok(Some(Value::Cluster(cluster))) => Ok(cluster),
             _ => Err(BackupError::NotABackup),
         }
@@ -82,7 +82,7 @@ impl Backup {
         let salt = random::<SALT_BYTES>().map_err(|_| BackupError::Failed)?;
         let key = derive_key(passphrase, &salt)?;
         let mut plain = Zeroizing::new(Vec::new());
-        let Self { made: created, key: manager_key, applied, records } = self;
+        let Self { created, key: manager_key, applied, records } = self;
         let head =
             Header { created: *created, key: manager_key.clone(), applied: *applied, records: records.len() as u64 };
         write_frame(&mut plain, &head)?;
@@ -106,7 +106,7 @@ impl Backup {
         if records.len() as u64 != count {
             return Err(BackupError::NotABackup);
         }
-        Ok(Self { made: created, key, applied, records })
+        Ok(Self { created, key, applied, records })
     }
 }
 
@@ -151,7 +151,7 @@ mod tests {
         let (records, _) =
             bootstrap::first_records(node.node_id(), Availability::Active, cluster.clone(), made).unwrap();
         let key = membership.manager_key.clone().unwrap();
-        let backup = Backup { made, key, applied: Position { index: 9, ..Position::default() }, records };
+        let backup = Backup { created: made, key, applied: Position { index: 9, ..Position::default() }, records };
         let file = backup.seal(b"correct horse").unwrap();
         assert_eq!(Backup::open(&file, b"correct horse").unwrap(), backup);
         assert_eq!(backup.cluster().unwrap(), cluster);

@@ -86,13 +86,13 @@ impl ClusterSecrets {
 
     /// Replaces the unlock key. The earlier one opens only the disks of managers that have not sealed their keys again
     /// yet.
-    pub fn relock(&mut self) -> Result<(), IdentityError> {
+    pub fn rotate_unlock_key(&mut self) -> Result<(), IdentityError> {
         self.unlock_key = Some(UnlockKey::generate()?);
         Ok(())
     }
 
     /// Removes the unlock key, as autolock was switched off.
-    pub fn unlock(&mut self) {
+    pub fn remove_unlock_key(&mut self) {
         self.unlock_key = None;
     }
 
@@ -151,13 +151,13 @@ pub fn create_cluster(
 /// `key` is the present managers' key. If no manager has it any more, everything that is sealed with it is lost, and
 /// autolock gets a new unlock key. The new managers' key is sealed to the public keys of `managers`, so only they can
 /// open it. A manager whose public key is not known is listed as an owner and gets the key later.
-pub fn next_edition(
+pub fn rotate_keys(
     cluster: &ClusterObject,
     key: Option<&ManagerKey>,
     managers: &BTreeMap<NodeId, Option<[u8; 32]>>,
     now: WallTime,
 ) -> Result<ClusterObject, IdentityError> {
-    let mut next = cluster.next_edition();
+    let mut next = cluster.next_key_generation();
     let mut former = Vec::new();
     let mut unlock_key = None;
     if let Some(key) = key {

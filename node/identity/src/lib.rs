@@ -19,10 +19,10 @@ mod membership;
 mod seal;
 mod trust;
 
-pub use autolock::{AtRest, InvalidUnlockKey, Lock, UnlockKey};
+pub use autolock::{InvalidUnlockKey, KeysAtRest, Lock, UnlockKey};
 pub use backup::{BACKUP_BYTES_MAX, Backup, BackupError};
 pub use certificate::{Certificate, CertificateError, Root};
-pub use cluster::{ClusterSecrets, create_cluster, next_edition};
+pub use cluster::{ClusterSecrets, create_cluster, rotate_keys};
 pub use membership::{ManagerKey, Membership};
 pub use seal::{Purpose, open_secret, seal_secret};
 pub use trust::Trust;

@@ -154,13 +154,13 @@ fn managers_share_the_unlock_key_and_it_survives_a_key_rotation() {
     // replaced.
     let managers = [(key.node_id(), Some(key.public_key()))].into();
     for (former, number) in [(Some(&manager_key), 1), (None, 2)] {
-        let next = next_edition(&cluster, former, &managers, NOW).unwrap();
+        let next = rotate_keys(&cluster, former, &managers, NOW).unwrap();
         let next_key = ManagerKey::sealed_to(&key, &next).unwrap().unwrap();
         let next_lock = opened(&next, &next_key).lock(&next).unwrap();
         assert_eq!((next_lock.number, next_lock.key == lock.key), (number, number == 1));
     }
-    secrets.relock().unwrap();
+    secrets.rotate_unlock_key().unwrap();
     assert!(secrets.lock(&cluster).unwrap().key != lock.key);
-    secrets.unlock();
+    secrets.remove_unlock_key();
     assert_eq!(secrets.lock(&cluster), None);
 }

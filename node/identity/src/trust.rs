@@ -24,7 +24,7 @@ impl Trust {
 
     /// Returns the trust of a node with this membership and the given part of the replicated state. Roots that cannot
     /// be read or belong to another cluster are ignored.
-    pub fn with(membership: &Membership, state: &shoal_control::core::Trust) -> Result<Self, IdentityError> {
+    pub fn from_state(membership: &Membership, state: &shoal_control::core::Trust) -> Result<Self, IdentityError> {
         let own = membership.root()?;
         let cluster = own.cluster();
         let members = Members(state.listed.clone());
@@ -56,7 +56,7 @@ impl Trust {
         now: WallTime,
     ) -> Result<Certificate, CertificateError> {
         let verified = self.verify_ignoring_expiry(certificate, public_key)?;
-        let is_in_time = self.members.is_in_time(verified.node, verified.expires, now);
+        let is_in_time = self.members.accepts_expiry(verified.node, verified.expires, now);
         if is_in_time { Ok(verified) } else { Err(CertificateError::Expired(verified.expires)) }
     }
 
@@ -82,7 +82,7 @@ impl Trust {
     }
 
     /// Returns true if a peer that was admitted with this certificate may stay.
-    pub fn fits(&self, certificate: &Certificate, now: WallTime) -> bool {
+    pub fn still_admits(&self, certificate: &Certificate, now: WallTime) -> bool {
         let is_newest = certificate.granted.key_generation == self.newest.key_generation();
         certificate.cluster == self.cluster()
             && self.members.may_stay(certificate.node, is_newest, certificate.expires, now)
@@ -96,7 +96,7 @@ mod tests {
     use shoal_protocol::value::ClusterObject;
 
     use super::*;
-    use crate::{ClusterSecrets, ManagerKey, NodeKey, create_cluster, next_edition};
+    use crate::{ClusterSecrets, ManagerKey, NodeKey, create_cluster, rotate_keys};
 
     const NOW: WallTime = WallTime(1_795_398_702_000_000_000);
 
@@ -131,12 +131,13 @@ mod tests {
         let (membership, cluster) = create_cluster(&me, &Default::default(), NOW).unwrap();
         let first = KeyGeneration { key: membership.manager_key.clone().unwrap(), cluster };
         let managers = [(me.node_id(), Some(me.public_key()))].into();
-        let next = next_edition(&first.cluster, Some(&first.key), &managers, NOW).unwrap();
+        let next = rotate_keys(&first.cluster, Some(&first.key), &managers, NOW).unwrap();
         let second = KeyGeneration { key: ManagerKey::sealed_to(&me, &next).unwrap().unwrap(), cluster: next };
         assert_eq!(Root::from_pem(&second.cluster.root_pem).unwrap().cluster(), first.cluster.id, "it is the same one");
 
         // Before the change, everyone with a certificate of the present root is admitted.
-        let before = Trust::with(&membership, &replicated_trust(&first.cluster, &[(&member, Role::Worker)])).unwrap();
+        let before =
+            Trust::from_state(&membership, &replicated_trust(&first.cluster, &[(&member, Role::Worker)])).unwrap();
         let old = |key| first.issue(key, Role::Manager);
         assert!(before.verify(&old(&stranger), &stranger.public_key(), NOW).is_ok());
         // With a certificate of an unknown root, only nodes known as managers are admitted, with the role in their
@@ -145,13 +146,15 @@ mod tests {
         let refused = Err(CertificateError::NotIssuedHere);
         assert_eq!(before.verify(&new(&stranger), &stranger.public_key(), NOW), refused);
         assert_eq!(before.verify(&new(&member), &member.public_key(), NOW), refused, "a worker is not enough");
-        let before = Trust::with(&membership, &replicated_trust(&first.cluster, &[(&member, Role::Manager)])).unwrap();
+        let before =
+            Trust::from_state(&membership, &replicated_trust(&first.cluster, &[(&member, Role::Manager)])).unwrap();
         let unknown = before.verify(&new(&member), &member.public_key(), NOW).unwrap();
         assert_eq!((unknown.granted.key_generation, unknown.node), (0, member.node_id()));
         assert_eq!(before.verify(&new(&member), &stranger.public_key(), NOW), refused, "another one's certificate");
 
         // After the change, certificates of the former root admit only listed members.
-        let after = Trust::with(&membership, &replicated_trust(&second.cluster, &[(&member, Role::Worker)])).unwrap();
+        let after =
+            Trust::from_state(&membership, &replicated_trust(&second.cluster, &[(&member, Role::Worker)])).unwrap();
         assert_eq!(after.verify(&old(&stranger), &stranger.public_key(), NOW), refused);
         assert_eq!(after.verify(&old(&member), &member.public_key(), NOW).unwrap().granted.key_generation, 1);
         assert_eq!(after.verify(&new(&stranger), &stranger.public_key(), NOW).unwrap().granted.key_generation, 2);
@@ -167,9 +170,9 @@ mod tests {
             granted: RoleGrant { role: Role::Manager, index: 9, key_generation },
             expires: WallTime(NOW.0 + 1),
         };
-        assert!(after.fits(&link(&member, 1), NOW) && !after.fits(&link(&stranger, 1), NOW));
-        assert!(after.fits(&link(&stranger, 2), NOW) && !after.fits(&link(&stranger, 2), ended));
-        assert!(after.fits(&link(&member, 2), ended), "its clock or this one may be wrong");
+        assert!(after.still_admits(&link(&member, 1), NOW) && !after.still_admits(&link(&stranger, 1), NOW));
+        assert!(after.still_admits(&link(&stranger, 2), NOW) && !after.still_admits(&link(&stranger, 2), ended));
+        assert!(after.still_admits(&link(&member, 2), ended), "its clock or this one may be wrong");
     }
 
     #[test]
@@ -180,7 +183,7 @@ mod tests {
         for text in [String::new(), "nonsense".to_owned(), other.root_pem] {
             let mut state = replicated_trust(&cluster, &[]);
             state.root_pem = text;
-            let trust = Trust::with(&membership, &state).unwrap();
+            let trust = Trust::from_state(&membership, &state).unwrap();
             assert_eq!(trust.newest(), &membership.root().unwrap());
             assert!(trust.verify(&membership.certificate, &me.public_key(), NOW).is_ok());
         }

@@ -5,7 +5,7 @@ pub use self::pack::{
     Change, ChangeKind, Snapshot, is_gone, open_beneath, pack, pack_changes, pack_directory, pack_entry, pack_layer,
 };
 pub use self::reader::{ForwardSeek, read_entries};
-pub use self::stream::{Files, blocking_reader, stream_from_writer};
+pub use self::stream::{TarStream, blocking_reader, stream_from_writer};
 pub use self::unpack::{Destination, unpack_copy, unpack_volume};
 
 pub(crate) mod compression;

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use shoal_control::quota::Limits;
-use shoal_network::room::Room;
+use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::NodeId;
 use shoal_protocol::image::Reference;
 use shoal_protocol::registry_auth::RegistryAuth;
@@ -27,12 +27,12 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::download_cache::DownloadCache;
 use self::negative_cache::NegativeCache;
-pub use self::peers::Neighbours;
+pub use self::peers::LayerPeers;
 use self::peers::PeerExchange;
 use self::progress::Progress;
 pub use self::progress::{LayerStage, LayerState, PullState, sum_progress};
 use crate::error::ImageError;
-use crate::registry::{Descriptor, Document, Insecure, Registries, RegistryError, Repository};
+use crate::registry::{Descriptor, Document, InsecureRegistry, Registries, RegistryError, Repository};
 use crate::store::{ARCHIVE_BYTES_MAX, Config, ImageStore};
 
 mod download_cache;
@@ -92,23 +92,23 @@ pub struct Puller {
     registries: Arc<Registries>,
     images: Arc<ImageStore>,
     downloads: Arc<DownloadCache>,
-    sharing: PeerExchange,
+    peer_exchange: PeerExchange,
     failures: NegativeCache,
-    permits: Room<String>,
+    permits: FairSemaphore<String>,
     /// The pulls in progress. Each ends with the last caller that waits for it.
     running: Mutex<BTreeMap<PullKey, WeakPullHandle>>,
 }
 
 impl Puller {
     /// Creates a puller. Registries in `insecure` need neither a valid certificate nor TLS.
-    pub fn new(images: Arc<ImageStore>, insecure: Vec<Insecure>) -> Arc<Self> {
+    pub fn new(images: Arc<ImageStore>, insecure: Vec<InsecureRegistry>) -> Arc<Self> {
         Arc::new(Self {
             registries: Arc::new(Registries::new(insecure)),
             downloads: DownloadCache::new(images.clone()),
-            sharing: PeerExchange::new(images.clone()),
+            peer_exchange: PeerExchange::new(images.clone()),
             images,
             failures: NegativeCache::default(),
-            permits: Room::new(PULL_LIMITS),
+            permits: FairSemaphore::new(PULL_LIMITS),
             running: Mutex::default(),
         })
     }
@@ -117,8 +117,8 @@ impl Puller {
         &self.registries
     }
 
-    pub fn sharing(&self) -> &PeerExchange {
-        &self.sharing
+    pub fn peer_exchange(&self) -> &PeerExchange {
+        &self.peer_exchange
     }
 
     /// Pulls an image, or waits for the pull of it that is in progress.
@@ -167,7 +167,7 @@ impl Puller {
             if let Some(error) = self.failures.get(&image.manifest_digest, Instant::now()) {
                 return Err(PullError::Store(error));
             }
-            let nodes = self.sharing.to_ask(&reference.to_string()).await;
+            let nodes = self.peer_exchange.peers_for(&reference.to_string()).await;
             self.download_and_store(image, nodes, &mut repository, progress).await
         };
         let pulled = tokio::time::timeout(PULL_TIMEOUT, pull).await.unwrap_or(Err(PullError::TimedOut));
@@ -205,7 +205,7 @@ impl Puller {
                 progress.set(&layer.digest, LayerStage::Present);
                 present.push((diff_id, pin));
             } else {
-                pending.push(self.sharing.expect(layer, diff_id, progress));
+                pending.push(self.peer_exchange.expect(layer, diff_id, progress));
             }
         }
         let mut blobs = BTreeMap::new();

@@ -21,7 +21,7 @@ use self::circuit_breaker::CircuitBreaker;
 use self::client::{Pool, Response};
 pub(crate) use self::download::{Download, DownloadState};
 use self::endpoint::Endpoint;
-pub use self::endpoint::Insecure;
+pub use self::endpoint::InsecureRegistry;
 use self::proxy::Proxies;
 use self::retry::{DOCUMENT, LAYER, Retries, RetryPolicy};
 use self::tls::TlsConfigs;
@@ -79,7 +79,7 @@ pub enum RegistryError {
 
 /// The client for all registries.
 pub struct Registries {
-    insecure: Vec<Insecure>,
+    insecure: Vec<InsecureRegistry>,
     /// Directory with a directory of certificates for each registry that has its own.
     certificates: PathBuf,
     proxies: Proxies,
@@ -101,7 +101,7 @@ pub struct Resolved {
 
 impl Registries {
     /// Creates a client. Registries in `insecure` need neither a valid certificate nor TLS.
-    pub fn new(insecure: Vec<Insecure>) -> Self {
+    pub fn new(insecure: Vec<InsecureRegistry>) -> Self {
         let certificates = tls::DOCKER_CERTIFICATES.into();
         let breaker = CircuitBreaker::default();
         Self { insecure, certificates, proxies: Proxies::from_environment(), breaker, document: DOCUMENT, layer: LAYER }

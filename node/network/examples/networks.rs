@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RecordType};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use shoal_control::overlay::assigned::AssignedAddresses;
+use shoal_control::overlay::addresses::AssignedAddresses;
 use shoal_control::overlay::plan::plan;
 use shoal_control::overlay::standalone::Standalones;
 use shoal_control::overlay::{Attachment, MTU_DEFAULT, Plan};

@@ -19,15 +19,15 @@ pub(crate) const LINK_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0
 /// Reconfigures a container's overlay interface after it was recreated. Must be called in the container's network
 /// namespace.
 pub fn reconfigure(interface: &str, attachment: &Attachment, has_default_route: bool) -> io::Result<()> {
-    set_ipv6_of(interface, attachment)?;
-    talk(async |handle| {
+    configure_ipv6(interface, attachment)?;
+    with_netlink(async |handle| {
         bring_up_attachment(&handle, interface, attachment).await?;
-        if has_default_route { lead_out(&handle, attachment.gateway).await } else { Ok(()) }
+        if has_default_route { set_default_route(&handle, attachment.gateway).await } else { Ok(()) }
     })
 }
 
 /// Enables IPv6 on an interface if its network has it, or else disables it.
-pub fn set_ipv6_of(interface: &str, attachment: &Attachment) -> io::Result<()> {
+pub fn configure_ipv6(interface: &str, attachment: &Attachment) -> io::Result<()> {
     let set = if ipv6_of(attachment).is_some() { enable_ipv6 } else { disable_ipv6 };
     set(interface)
 }
@@ -35,7 +35,7 @@ pub fn set_ipv6_of(interface: &str, attachment: &Attachment) -> io::Result<()> {
 /// Points a container's routes at the router and flushes its neighbour cache, after its veth was moved there from a
 /// bridge. Must be called in the container's network namespace.
 pub fn switch_to_router(interface: &str, attachment: &Attachment, has_default_route: bool) -> io::Result<()> {
-    talk(async |handle| {
+    with_netlink(async |handle| {
         let Some(index) = link_index(&handle, interface).await.map_err(|_| rtnetlink::Error::RequestFailed)? else {
             return Ok(()); // the container has ended
         };
@@ -44,7 +44,7 @@ pub fn switch_to_router(interface: &str, attachment: &Attachment, has_default_ro
             handle.route().add(ipv6_route(ipv6, attachment, index).priority(1).build()).replace().execute().await?;
         }
         if has_default_route {
-            lead_out(&handle, attachment.gateway).await?; // the engine may have chosen another network
+            set_default_route(&handle, attachment.gateway).await?; // the engine may have chosen another network
         }
         let neighbours: Vec<NeighbourMessage> = handle.neighbours().get().execute().try_collect().await?;
         let is_learnt = |state| !matches!(state, NeighbourState::Permanent | NeighbourState::Noarp);
@@ -60,7 +60,7 @@ pub fn switch_to_router(interface: &str, attachment: &Attachment, has_default_ro
 
 /// Runs a function with a netlink handle for this thread's network namespace. It spawns no thread: a temporary Tokio
 /// runtime runs on this one.
-pub fn talk<T>(configure: impl AsyncFnOnce(Handle) -> Result<T, rtnetlink::Error>) -> io::Result<T> {
+pub fn with_netlink<T>(configure: impl AsyncFnOnce(Handle) -> Result<T, rtnetlink::Error>) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     runtime.block_on(async {
         let (connection, handle, _) = rtnetlink::new_connection()?;
@@ -126,12 +126,12 @@ pub async fn bring_up_attachment(
 
 /// Returns the route for the IPv6 part of a container's network.
 fn ipv6_route(ipv6: Ipv6Subnet, attachment: &Attachment, interface: u32) -> RouteMessageBuilder<Ipv6Addr> {
-    let part = ipv6.part(attachment.subnet);
+    let part = ipv6.map_subnet(attachment.subnet);
     let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(part.first(), part.prefix());
     route.gateway(LINK_ADDRESS).output_interface(interface)
 }
 
 /// Sets the default route.
-pub async fn lead_out(handle: &Handle, gateway: Ipv4Addr) -> Result<(), rtnetlink::Error> {
+pub async fn set_default_route(handle: &Handle, gateway: Ipv4Addr) -> Result<(), rtnetlink::Error> {
     handle.route().add(RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build()).replace().execute().await
 }

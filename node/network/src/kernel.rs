@@ -52,7 +52,7 @@ pub fn digest(text: &str) -> String {
 }
 
 /// Treats the netlink error `errno` as success, which makes an operation idempotent.
-pub fn unless(errno: i32, result: Result<(), rtnetlink::Error>) -> io::Result<()> {
+pub fn ignore_errno(errno: i32, result: Result<(), rtnetlink::Error>) -> io::Result<()> {
     match result {
         Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == errno => Ok(()),
         other => other.map_err(io::Error::other),
@@ -114,7 +114,7 @@ pub async fn namespace_id(handle: &rtnetlink::Handle, namespace: &File) -> io::R
 
 /// Removes the interface with this name, if there is one.
 pub async fn delete_link(handle: &rtnetlink::Handle, name: &str) -> io::Result<()> {
-    unless(ENODEV, handle.link().del_with_message(LinkUnspec::new_with_name(name).build()).execute().await)
+    ignore_errno(ENODEV, handle.link().del_with_message(LinkUnspec::new_with_name(name).build()).execute().await)
 }
 
 /// Runs `nft` commands, all of them or none, and returns the output. Listed rules end with `# handle` and their number.

@@ -1,10 +1,10 @@
 //! Container networking on Linux: the overlay router and its tunnels, DNS, interfaces and nftables rules. Also a fair
 //! semaphore, which the daemon's servers use to limit each client.
 
+pub mod fair_semaphore;
 pub mod interfaces;
 pub mod kernel;
+pub mod netlink_monitor;
 pub mod overlay;
 pub mod port_socket;
 pub mod resolv_conf;
-pub mod room;
-pub mod rule_changes;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use shoal_control::overlay::{Attachment, Plan};
-use shoal_protocol::docker_api::TaskReach;
+use shoal_protocol::docker_api::TaskReachability;
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -36,8 +36,8 @@ mod router_thread;
 mod tun;
 mod tunnel;
 
-pub use self::egress::WayOut;
-pub use dns::{DnsServerHandle, RESOLVER, answer_outsider};
+pub use self::egress::Egress;
+pub use dns::{DnsServerHandle, RESOLVER, start_dns_forwarder};
 pub use metrics::OverlayMetrics;
 use plan_merge::PlanParts;
 use router::Container;
@@ -99,13 +99,13 @@ impl Overlay {
     }
 
     /// Sets the provider of streams to other nodes. Only the first call has an effect.
-    pub fn use_links(&self, links: impl Links) {
+    pub fn set_links(&self, links: impl Links) {
         let _ = self.links.set(Box::new(links)); // a node sets this once
     }
 
     /// Sets a provisional plan for adopting the containers that the driver finds. The previous daemon's setup and its
     /// connections stay untouched until [`Overlay::apply`] is called with the full plan.
-    pub fn begin(&self, first: Plan) {
+    pub fn set_initial_plan(&self, first: Plan) {
         self.plans.send_if_modified(|plan| {
             *plan = Arc::new(first);
             false // does not wake the router thread
@@ -141,8 +141,8 @@ impl Overlay {
 
     /// Returns true if containers in networks get their egress through the router, and so need no interface to the
     /// host.
-    pub fn leads_out(&self) -> bool {
-        !self.plans.borrow().goes_back
+    pub fn has_router_egress(&self) -> bool {
+        !self.plans.borrow().may_downgrade
     }
 
     /// Adds one named interface per attachment to the network namespace of a process. The process has to bring them up
@@ -162,7 +162,7 @@ impl Overlay {
         pid: u32,
         attachments: Vec<(String, Attachment)>,
         detached: Option<Attachment>,
-        egress: Option<WayOut>,
+        egress: Option<Egress>,
     ) -> io::Result<()> {
         let change =
             AttachmentChange { container: self.wait_for_addresses(task, pid, attachments).await?, detached, egress };
@@ -189,13 +189,13 @@ impl Overlay {
     }
 
     /// Routes a container's external traffic through the router to the host. The container must be in the plan.
-    pub async fn lead_out(&self, task: TaskId, egress: WayOut) -> io::Result<()> {
+    pub async fn add_egress(&self, task: TaskId, egress: Egress) -> io::Result<()> {
         self.call_router(|reply| Request::AddEgress { task, egress, reply }).await
     }
 
     /// Connects the router to a bridge on this machine, through which a network's containers of Docker Engine are
     /// connected.
-    pub async fn bridge(&self, attachment: &Attachment, bridge: &str) -> io::Result<()> {
+    pub async fn connect_bridge(&self, attachment: &Attachment, bridge: &str) -> io::Result<()> {
         self.wait_for_plan(|plan| plan.networks.contains_key(&attachment.network), NETWORK_UNUSED).await?;
         self.call_router(|reply| Request::Bridge { attachment: attachment.clone(), bridge: bridge.to_owned(), reply })
             .await
@@ -222,7 +222,7 @@ impl Overlay {
     }
 
     /// Checks the reachability of the tasks that containers on this node can resolve, for one service or for all.
-    pub async fn reach(&self, service: Option<String>) -> io::Result<Vec<TaskReach>> {
+    pub async fn check_reachability(&self, service: Option<String>) -> io::Result<Vec<TaskReachability>> {
         self.call_router(|reply| Request::Reach { service, reply }).await
     }
 
@@ -295,12 +295,12 @@ mod tests {
             Attachment { network, name, address, subnet, gateway, ipv6: None, mtu: MTU_DEFAULT, is_internal: false };
         let mut connecting =
             pin!(overlay.connect(task, std::process::id(), vec![("eth0".to_owned(), attachment.clone())]));
-        let mut bridging = pin!(overlay.bridge(&attachment, "b"));
+        let mut bridging = pin!(overlay.connect_bridge(&attachment, "b"));
         assert!(connecting.as_mut().now_or_never().is_none() && bridging.as_mut().now_or_never().is_none());
         assert!(requested.try_recv().is_err(), "the router's thread would have to wait for the plan");
 
         let here = BTreeMap::from([(address, task)]);
-        let planned = PlannedNetwork { here, ..PlannedNetwork::new(String::new(), subnet, gateway) };
+        let planned = PlannedNetwork { local_containers: here, ..PlannedNetwork::new(String::new(), subnet, gateway) };
         overlay.apply(Plan { networks: BTreeMap::from([(network, planned)]), ..Plan::default() });
         assert!(connecting.now_or_never().is_none() && bridging.now_or_never().is_none(), "nobody has answered");
         assert!(matches!(requested.try_recv(), Ok(Request::Connect { .. })));

@@ -51,14 +51,14 @@ pub struct NameServer {
 
 impl ResolvConf {
     /// Returns the settings of this machine. Without a file there are none.
-    pub fn of_machine() -> Self {
+    pub fn from_host() -> Self {
         Self::read(Path::new(HOST_PATH))
     }
 
     /// Returns the host's settings for use in another network namespace: the stub of systemd-resolved is replaced by
     /// its upstream servers.
-    pub fn beside_machine() -> Self {
-        let own = Self::of_machine();
+    pub fn from_host_upstream() -> Self {
+        let own = Self::from_host();
         match &own.servers[..] {
             [only] if only.address == SYSTEMD_STUB => Some(Self::read(Path::new(SYSTEMD_PATH))),
             _ => None,
@@ -99,7 +99,7 @@ impl ResolvConf {
     }
 
     /// Overrides the host's settings with those of a service.
-    pub fn with(mut self, own: &Dns) -> Self {
+    pub fn with_overrides(mut self, own: &Dns) -> Self {
         if !own.nameservers.is_empty() {
             self.servers = own.nameservers.iter().filter_map(|server| server.parse().ok()).collect();
         }
@@ -128,7 +128,7 @@ impl ResolvConf {
     /// Makes service names resolve before anything else. Without `ndots:0`, the host's search domains would be tried
     /// first, which may have hosts of the same name or unresponsive servers. If `ndots` is set higher, the networks
     /// become the first search domains instead.
-    pub fn find_services<'a>(&mut self, networks: impl Iterator<Item = &'a str>) {
+    pub fn prefer_services<'a>(&mut self, networks: impl Iterator<Item = &'a str>) {
         match self.ndots() {
             None => {
                 self.remove_ndots();
@@ -144,11 +144,11 @@ impl ResolvConf {
     ///
     /// The engine adds `ndots:0` itself. But if the option is set explicitly, even to 0, it does not forward
     /// single-label names to the node. Source: moby, `daemon/libnetwork/resolver.go`, `NdotsSet`.
-    pub fn find_services_with_engine<'a>(self, own: &Dns, networks: impl Iterator<Item = &'a str>) -> Dns {
-        let mut all = self.with(own);
+    pub fn prefer_services_in_docker<'a>(self, own: &Dns, networks: impl Iterator<Item = &'a str>) -> Dns {
+        let mut all = self.with_overrides(own);
         let mut dns = own.clone();
         if all.ndots().is_some_and(|dots| dots > 0) {
-            all.find_services(networks);
+            all.prefer_services(networks);
             dns.search = all.search;
         } else if all.remove_ndots() {
             // An empty list would mean the machine's options.
@@ -174,7 +174,7 @@ impl fmt::Display for ResolvConf {
 
 impl NameServer {
     /// Returns the socket address of a port of this server. Fails if its interface is gone.
-    pub fn port(&self, port: u16) -> io::Result<SocketAddr> {
+    pub fn socket_address(&self, port: u16) -> io::Result<SocketAddr> {
         match self.address {
             IpAddr::V6(address) if !self.zone.is_empty() => {
                 let index = self.zone.parse().or_else(|_| {
@@ -252,7 +252,7 @@ mod tests {
             (&[], &["."], &[], "nameserver 10.0.0.1\noptions edns0\n"),
         ] {
             let dns = Dns { nameservers: texts(servers), search: texts(search), options: texts(options) };
-            assert_eq!(machine.clone().with(&dns).to_string(), want, "{dns:?}");
+            assert_eq!(machine.clone().with_overrides(&dns).to_string(), want, "{dns:?}");
         }
     }
 
@@ -267,7 +267,7 @@ mod tests {
             ("the last number counts", "options ndots:0 ndots:1\n", "search skynet\noptions ndots:0 ndots:1\n"),
         ] {
             let mut conf = ResolvConf::parse(file);
-            conf.find_services(["skynet"].into_iter());
+            conf.prefer_services(["skynet"].into_iter());
             assert_eq!(conf.to_string(), want, "{name}");
         }
     }
@@ -283,7 +283,7 @@ mod tests {
             ("none, says the service", "options ndots:2\n", &["ndots:0"], (&[], &[NO_OPTION])),
         ] {
             let own = Dns { options: texts(options), ..Dns::default() };
-            let dns = ResolvConf::parse(file).find_services_with_engine(&own, ["skynet"].into_iter());
+            let dns = ResolvConf::parse(file).prefer_services_in_docker(&own, ["skynet"].into_iter());
             assert_eq!((dns.search, dns.options), (texts(want.0), texts(want.1)), "{name}");
         }
     }
@@ -301,7 +301,8 @@ mod tests {
 
     #[test]
     fn the_interface_of_an_address_is_part_of_it() {
-        let port = |server: &str| server.parse::<NameServer>().unwrap().port(53).map(|address| address.to_string());
+        let port =
+            |server: &str| server.parse::<NameServer>().unwrap().socket_address(53).map(|address| address.to_string());
         assert_eq!(port("10.0.0.1").unwrap(), "10.0.0.1:53");
         assert_eq!(port("fe80::1%lo").unwrap(), "[fe80::1%1]:53");
         assert_eq!(port("fe80::1%7").unwrap(), "[fe80::1%7]:53");

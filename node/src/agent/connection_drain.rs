@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_control::task::Farewell;
+use shoal_control::task::PreStop;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -17,10 +17,10 @@ const CLOSE_WAIT: &str = "08";
 const LISTEN: &str = "0A";
 
 /// Gives all nodes time to learn that the task is stopping, then waits for its remaining connections.
-pub(super) async fn wait(farewell: Farewell) {
-    let deadline = Instant::now() + farewell.drain;
-    sleep(farewell.notice).await;
-    let Some(pid) = farewell.pid else { return };
+pub(super) async fn wait(pre_stop: PreStop) {
+    let deadline = Instant::now() + pre_stop.drain;
+    sleep(pre_stop.delay).await;
+    let Some(pid) = pre_stop.pid else { return };
     while Instant::now() < deadline && has_clients(&read_socket_tables(pid).await) {
         sleep(POLL_INTERVAL).await;
     }

@@ -2,8 +2,8 @@
 
 use std::convert::Infallible;
 
-use shoal_containers::driver::files::FileError;
-use shoal_containers::driver::{Arrived, DriverError};
+use shoal_containers::driver::secrets::FileError;
+use shoal_containers::driver::{DriverError, PullProgress};
 use shoal_control::task::{ContainerPlan, DriverReport};
 use shoal_protocol::TaskId;
 use shoal_protocol::image::Reference;
@@ -53,7 +53,7 @@ impl Shared {
         let unwanted = self.lock().workers.get(&task).map(|worker| worker.unwanted.clone()).unwrap_or_default();
         let pull = async {
             let auth = self.files.credentials(task).await?;
-            let progress = Arrived::default();
+            let progress = PullProgress::default();
             tokio::select! {
                 pulled = self.driver.pull(image, auth.as_ref(), &progress) => Ok::<_, FileError>(pulled?),
                 never = self.report_pull_progress(task, &progress) => match never {},
@@ -65,7 +65,7 @@ impl Shared {
     }
 
     /// Reports progress in steps of 10%, because every report is replicated to all nodes. Never returns.
-    async fn report_pull_progress(&self, task: TaskId, progress: &Arrived) -> Infallible {
+    async fn report_pull_progress(&self, task: TaskId, progress: &PullProgress) -> Infallible {
         let mut reported = None;
         loop {
             tokio::time::sleep(PULL_POLL_INTERVAL).await;

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::time::Duration;
 
 use shoal_containers::driver::DriverError;
-use shoal_containers::driver::files::FileError;
+use shoal_containers::driver::secrets::FileError;
 use shoal_control::task::{ContainerPlan, DriverReport};
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::templates::volume_names;

@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use shoal_containers::conformance::{plan_of, test_node};
 use shoal_containers::driver::Capacity;
-use shoal_containers::driver::files::KnownFiles;
+use shoal_containers::driver::secrets::StaticFiles;
 use shoal_containers::fake::{FakeCall, FakeDriver};
 use shoal_control::task::{NodeIdentity, PlannedFile};
 use shoal_protocol::ServiceId;
@@ -33,7 +33,7 @@ impl Fixture {
 
     fn with_timeouts(driver: FakeDriver, timeouts: Timeouts) -> Self {
         let (sender, reports) = mpsc::channel(1);
-        let files = TaskFiles::new(test_node().id, Arc::new(KnownFiles::default()));
+        let files = TaskFiles::new(test_node().id, Arc::new(StaticFiles::default()));
         let agent = Agent::spawn_with(Arc::new(driver.clone()), files, None, Arc::default(), sender, timeouts);
         Self { node: test_node(), driver, agent, reports }
     }
@@ -70,7 +70,7 @@ fn kind(report: &DriverReport) -> String {
         DriverReport::Checked => "checked".to_owned(),
         DriverReport::Prepared { .. } => "prepared".to_owned(),
         DriverReport::Pulling { received, total } => format!("pulling {received} of {total}"),
-        DriverReport::NotYet { reason } => format!("not yet: {reason}"),
+        DriverReport::RetryLater { reason } => format!("not yet: {reason}"),
         DriverReport::Rejected { error } => format!("rejected: {error}"),
         DriverReport::Failed { error } => format!("failed: {error}"),
         DriverReport::Started(_) => "started".to_owned(),
@@ -88,7 +88,7 @@ async fn calls_run_in_order_and_the_exit_is_reported_before_the_stop() {
     let task = TaskId(1);
     fixture.prepare(task, "fake/web");
     fixture.agent.call(task, DriverCall::Start(task));
-    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, farewell: Farewell::default() });
+    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, pre_stop: PreStop::default() });
     fixture.agent.call(task, DriverCall::Remove(task));
     let mut got = Vec::new();
     for _ in 0..5 {
@@ -106,11 +106,11 @@ async fn a_pull_ends_when_its_task_is_not_wanted_any_more() {
     let task = TaskId(1);
     fixture.prepare(task, "fake/far");
     fixture.expect("pulling 1 of 4").await;
-    fixture.agent.call(task, DriverCall::GiveUp(task));
+    fixture.agent.call(task, DriverCall::CancelPull(task));
     fixture.expect("rejected: the pull was cancelled because the task is no longer wanted").await;
     fixture.agent.call(task, DriverCall::Remove(task));
     fixture.expect("removed").await;
-    fixture.agent.call(task, DriverCall::GiveUp(task)); // nothing is in progress
+    fixture.agent.call(task, DriverCall::CancelPull(task)); // nothing is in progress
     assert!(fixture.agent.shared.lock().workers.is_empty());
 }
 
@@ -126,7 +126,7 @@ async fn a_task_is_stopped_when_its_connections_have_ended() {
     let connection = serving.connect(task).unwrap();
     fixture.agent.call(
         task,
-        DriverCall::Stop { task, grace: GRACE, farewell: Farewell { drain: TIMEOUT, ..Farewell::default() } },
+        DriverCall::Stop { task, grace: GRACE, pre_stop: PreStop { drain: TIMEOUT, ..PreStop::default() } },
     );
     let retired = async {
         while !serving.is_draining(task) {
@@ -197,7 +197,7 @@ async fn a_spontaneous_exit_is_reported_once() {
     fixture.expect("prepared").await;
     fixture.expect("started").await;
     fixture.expect("exited 3").await;
-    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, farewell: Farewell::default() });
+    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, pre_stop: PreStop::default() });
     fixture.expect("stopped").await;
     fixture.agent.call(task, DriverCall::Remove(task));
     fixture.expect("removed").await;
@@ -248,7 +248,7 @@ async fn a_container_that_another_program_removed_has_ended() {
     fixture.driver.fail_next(FakeCall::Wait, 1); // so that it asks again
     fixture.driver.remove(task).await.unwrap();
     fixture.expect("exited 137").await;
-    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, farewell: Farewell::default() });
+    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, pre_stop: PreStop::default() });
     fixture.expect("stopped").await;
 }
 
@@ -314,33 +314,33 @@ async fn failed_stops_are_reported_as_failures() {
     fixture.expect("prepared").await;
     fixture.expect("started").await;
     fixture.driver.fail_next(FakeCall::Stop, 1);
-    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, farewell: Farewell::default() });
+    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, pre_stop: PreStop::default() });
     fixture.expect("failed: stop: told to fail").await;
-    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, farewell: Farewell::default() });
+    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, pre_stop: PreStop::default() });
     fixture.expect("exited 137").await;
     fixture.expect("stopped").await;
 }
 
 #[tokio::test]
 async fn a_task_whose_secret_is_withheld_is_not_prepared() {
-    struct Withholding(Withheld);
+    struct Withholding(AccessError);
     #[async_trait::async_trait]
-    impl shoal_containers::driver::files::FileSource for Withholding {
+    impl shoal_containers::driver::secrets::FileSource for Withholding {
         async fn content(
             &self,
             _: TaskId,
             _: &PlannedFile,
-        ) -> Result<shoal_containers::driver::files::FileContent, Withheld> {
+        ) -> Result<shoal_containers::driver::secrets::FileContent, AccessError> {
             Err(self.0.clone())
         }
 
-        async fn credentials(&self, _: TaskId) -> Result<Option<RegistryAuth>, Withheld> {
+        async fn credentials(&self, _: TaskId) -> Result<Option<RegistryAuth>, AccessError> {
             Err(self.0.clone())
         }
     }
     for (withheld, want) in [
-        (Withheld::NotYet("no manager is connected".to_owned()), "not yet: secret sec1: no manager is connected"),
-        (Withheld::Refused("it was removed".to_owned()), "rejected: secret sec1: it was removed"),
+        (AccessError::NotYet("no manager is connected".to_owned()), "not yet: secret sec1: no manager is connected"),
+        (AccessError::Refused("it was removed".to_owned()), "rejected: secret sec1: it was removed"),
     ] {
         let driver = FakeDriver::new("test-node", Capacity { nano_cpus: 1, memory_bytes: 1 });
         let (sender, reports) = mpsc::channel(1);

@@ -30,7 +30,7 @@ impl Failure {
     }
 
     /// Returns the message for operators; `None` if the failure is long ago.
-    pub fn describe(&self, now: WallTime) -> Option<String> {
+    pub fn warning(&self, now: WallTime) -> Option<String> {
         let age = Duration::from_nanos(now.0.abs_diff(self.at.0));
         (age < WARNING_PERIOD).then(|| {
             format!(
@@ -61,8 +61,8 @@ mod tests {
         let failure = Failure { at: WallTime(0), ..Failure::now(&error) };
         let day = 86_400 * 1_000_000_000;
         assert!(
-            failure.describe(WallTime(6 * day)).unwrap().contains("1970-01-01T00:00:00.000000000Z: input/output error")
+            failure.warning(WallTime(6 * day)).unwrap().contains("1970-01-01T00:00:00.000000000Z: input/output error")
         );
-        assert_eq!(failure.describe(WallTime(7 * day)), None);
+        assert_eq!(failure.warning(WallTime(7 * day)), None);
     }
 }

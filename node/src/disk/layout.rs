@@ -14,7 +14,7 @@ use super::{Batch, KnownPeer, Loaded};
 ///
 /// From 2 on, the layout version is the [`Level`] of the stored data, so the previous release can open the store until
 /// the upgrade is finished. A store of layout 1 is migrated.
-pub(super) const VERSION: u32 = version_of(Level::OWN);
+pub(super) const VERSION: u32 = version_of(Level::CURRENT);
 
 /// The version of the layout of a store that every program since layout 1 can open.
 pub(super) const VERSION_MIN: u32 = version_of(Level::FIRST);

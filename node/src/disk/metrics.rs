@@ -41,7 +41,7 @@ impl DiskMetrics {
     }
 
     /// Returns the message for operators if the disk is slow.
-    pub fn slowness(&self) -> Option<String> {
+    pub fn slow_disk_warning(&self) -> Option<String> {
         let took = Duration::from_millis(self.last_ms.load(Ordering::Relaxed));
         let text = "this node's disk is slow: its last write took";
         (took >= SLOW_COMMIT)
@@ -65,10 +65,10 @@ mod tests {
     #[test]
     fn a_slow_disk_causes_a_warning_until_it_is_fast_again() {
         let metrics = DiskMetrics::default();
-        assert_eq!(metrics.slowness(), None);
+        assert_eq!(metrics.slow_disk_warning(), None);
         metrics.record_commit(Duration::from_millis(1600), true);
-        assert!(metrics.slowness().unwrap().contains("took 1.6 s"));
+        assert!(metrics.slow_disk_warning().unwrap().contains("took 1.6 s"));
         metrics.record_commit(Duration::from_millis(5), true);
-        assert_eq!(metrics.slowness(), None);
+        assert_eq!(metrics.slow_disk_warning(), None);
     }
 }

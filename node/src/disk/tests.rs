@@ -339,7 +339,7 @@ async fn no_copy_is_left_of_a_store_whose_keys_are_to_be_encrypted() {
     let mut cluster =
         ClusterObject::first(shoal_protocol::ClusterId(1), NodeId(1), String::new(), Vec::new(), Default::default());
     cluster.settings.auto_lock = true;
-    let body = Some(Value::Cluster(cluster).seal().unwrap());
+    let body = Some(Value::Cluster(cluster).encode().unwrap());
     let records = vec![Record { key: Key::Cluster, body, ..record(1, 1, b"") }];
     reopened(dir.path(), vec![storing(records.clone())]).await;
     let OpenStore { database, .. } = store_in(dir.path());
@@ -497,7 +497,7 @@ fn a_full_disk_still_takes_leases_and_what_is_urgent() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
             let (disk, _) = open(dir.path()).unwrap();
-            assert!(disk.refusal().is_none());
+            assert!(disk.space_error().is_none());
             // Fills the disk to the last byte: the store has what it needs in reserve.
             fill(&dir.path().join("ballast"));
             let leases = |epoch: u8| Batch { leases: Some(vec![epoch; 4000]), ..Batch::default() };
@@ -505,16 +505,17 @@ fn a_full_disk_still_takes_leases_and_what_is_urgent() {
             for epoch in 0..100 {
                 // These batches are queued together and may share a transaction. Still, one may fail while the others
                 // succeed.
-                let urgent = Batch { room: Room::Reserve, ..storing(vec![record(2, u64::from(epoch), &[1; 2000])]) };
+                let urgent =
+                    Batch { room: SpaceNeeded::Reserve, ..storing(vec![record(2, u64::from(epoch), &[1; 2000])]) };
                 let (stored, refused, urgent) =
                     tokio::join!(disk.write(leases(epoch)), disk.write(records.clone()), disk.write(urgent));
                 stored.unwrap();
                 urgent.unwrap();
                 assert!(matches!(refused, Err(DiskError::Full { .. })), "{refused:?}");
             }
-            assert!(matches!(disk.refusal(), Some(DiskError::Full { .. })));
+            assert!(matches!(disk.space_error(), Some(DiskError::Full { .. })));
             std::fs::remove_file(dir.path().join("ballast")).unwrap();
-            assert!(disk.refusal().is_none());
+            assert!(disk.space_error().is_none());
             disk.write(records).await.unwrap();
             disk.close().await;
             let (disk, loaded) = open(dir.path()).unwrap();

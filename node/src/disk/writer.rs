@@ -114,7 +114,7 @@ impl Writer {
     }
 
     fn commit(&mut self, batches: &[&Batch]) -> Result<(), DiskError> {
-        if batches.iter().any(|batch| batch.room.is_lacking(!batch.records.is_empty()))
+        if batches.iter().any(|batch| batch.room.is_refused_when_full(!batch.records.is_empty()))
             && let Some(refusal) = space_error(&self.path)
         {
             return Err(refusal);

@@ -29,11 +29,11 @@ impl Net {
         tokio::spawn(async move {
             while let Some((to, bytes)) = frames.recv().await {
                 if let Some(receiver) = net.0.lock().get(&to) {
-                    receiver.received(address(port), bytes);
+                    receiver.receive(address(port), bytes);
                 }
             }
         });
-        seeds.iter().for_each(|seed| gossip.meet(address(*seed)));
+        seeds.iter().for_each(|seed| gossip.gossip_with(address(*seed)));
         TestGossip { gossip, known }
     }
 
@@ -54,7 +54,7 @@ impl TestGossip {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_hear_of_each_other() {
+async fn addresses_spread_to_all_nodes() {
     let net = Net::default();
     let mut first = net.node(1, 1, 7001, &[]).await;
     let mut others = Vec::new();
@@ -87,10 +87,10 @@ async fn garbage_does_not_stop_gossip() {
     let net = Net::default();
     let mut first = net.node(1, 1, 7031, &[]).await;
     for bytes in [vec![], vec![0xff; 10], vec![0; 70_000], vec![1; 60_000]] {
-        first.gossip.received(([127, 0, 0, 1], 7032).into(), bytes);
+        first.gossip.receive(([127, 0, 0, 1], 7032).into(), bytes);
     }
     // There is no seed, so they find each other only because of `meet`.
     let second = net.node(2, 1, 7032, &[]).await;
-    second.gossip.meet(([127, 0, 0, 1], 7031).into());
+    second.gossip.gossip_with(([127, 0, 0, 1], 7031).into());
     first.wait("the second node", |known| known.contains_key(&NodeId(2))).await;
 }

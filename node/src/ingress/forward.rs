@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use shoal_control::connections::Full;
-use shoal_control::proxy;
+use shoal_control::proxy_protocol;
 use shoal_protocol::TaskId;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -117,7 +117,7 @@ fn counters(metrics: &PortMetrics, touch: &impl Fn()) -> (impl Fn(u64), impl Fn(
 /// data.
 async fn send_proxy_header(port: &Port, client: &TcpStream, upstream: &mut Upstream) -> io::Result<()> {
     let Some(version) = port.proxy() else { return Ok(()) };
-    let header = proxy::header(version, client.peer_addr()?, client.local_addr()?);
+    let header = proxy_protocol::header(version, client.peer_addr()?, client.local_addr()?);
     match upstream {
         Upstream::Task(task, _) => task.write_all(&header).await,
         Upstream::Tunnel(stream, _) => {
@@ -214,7 +214,7 @@ async fn connect_local(
     selected: &SelectedBackend,
     client: &TcpStream,
 ) -> Result<Upstream, TunnelError> {
-    let connection = shared.config.serving.connect(selected.task);
+    let connection = shared.config.tracker.connect(selected.task);
     let connection = connection.ok_or(TunnelError::Refused(Refusal::NoSuchTask))?;
     let address = SocketAddr::new(selected.backend.address, selected.backend.port);
     if let Some(source) = client.peer_addr().ok().and_then(|client| shared.transparent_source(selected.task, client)) {

@@ -54,7 +54,7 @@ impl Forwarders {
 
     /// Returns forwarders that use the caller's runtime instead of threads.
     #[cfg(test)]
-    pub fn here() -> Self {
+    pub fn on_current_runtime() -> Self {
         Self { forwarders: [Forwarder::new(Handle::current())].into() }
     }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use shoal_control::connections::{ConnectionId, ConnectionTable, Full, network};
+use shoal_control::connections::{ConnectionId, ConnectionTable, Full, client_key};
 use shoal_control::quota::Limits;
 use shoal_protocol::{NodeId, Time};
 use tokio::sync::{Notify, oneshot};
@@ -71,7 +71,7 @@ impl Permit {
             return Some(permit);
         }
         shared.metrics.paused.add(1);
-        let _waiting = shared.waiting.try_take(network(client))?;
+        let _waiting = shared.waiting.try_acquire(client_key(client))?;
         let deadline = Instant::now() + PERMIT_TIMEOUT;
         while Instant::now() < deadline {
             let _ = timeout_at(deadline.min(Instant::now() + RETRY_INTERVAL), shared.pool.freed.notified()).await;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use shoal_control::balance::Balancer;
 use shoal_control::flows;
+use shoal_control::load_balancer::Balancer;
 use shoal_control::routes::{Backend, Route};
 use shoal_protocol::spec::{ProxyVersion, PublishedPort};
 use shoal_protocol::{NodeId, TaskId, Time};
@@ -111,7 +111,7 @@ impl Port {
     /// Returns true if there is a task behind the port, or one is expected soon.
     pub(super) fn is_served(&self) -> bool {
         let state = self.state();
-        state.route.is_awaited || !state.route.backends.is_empty()
+        state.route.expects_backends || !state.route.backends.is_empty()
     }
 
     /// Returns the version of the PROXY protocol header that tasks get; `None` for no header.
@@ -122,7 +122,7 @@ impl Port {
     /// Returns true if a flow stays with `task`.
     pub(super) fn keeps_flow(&self, task: TaskId, now: Time) -> bool {
         let state = self.state();
-        flows::stays(task, &state.route, &state.balancer, now)
+        flows::keeps_backend(task, &state.route, &state.balancer, now)
     }
 
     pub(super) fn record_success(&self, task: TaskId) {

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use async_trait::async_trait;
-use shoal_containers::driver::keeper::HostPorts;
+use shoal_containers::driver::container_manager::HostPorts;
 use shoal_protocol::spec::PublishedPort;
 
 use super::IngressHandle;
@@ -19,7 +19,7 @@ impl HostPorts for IngressHandle {
         })
     }
 
-    fn keep(&self, port: PublishedPort, address: Option<IpAddr>, target: SocketAddr) {
+    fn restore(&self, port: PublishedPort, address: Option<IpAddr>, target: SocketAddr) {
         self.desired.send_modify(|desired| desired.standalone.extend([(port, (address, target))]));
     }
 

@@ -2,7 +2,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_control::proxy;
+use shoal_control::proxy_protocol;
 use shoal_protocol::spec::ProxyVersion;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -60,11 +60,11 @@ fn config(node: NodeId, connections_max: usize) -> IngressConfig {
         flows_max: FLOWS_MAX,
         seed: 1,
         clock: Arc::new(move || Time(u64::try_from(start.elapsed().as_millis()).unwrap())),
-        serving: Arc::default(),
+        tracker: Arc::default(),
         metrics: Arc::default(),
-        forwarders: Forwarders::here(),
+        forwarders: Forwarders::on_current_runtime(),
         links: Handle::current(),
-        containers: None,
+        transparent_subnet: None,
     }
 }
 
@@ -140,7 +140,7 @@ fn backend(node: NodeId, address: SocketAddr) -> Backend {
 
 fn route(backends: &[(u128, NodeId, SocketAddr)]) -> Route {
     let backends = backends.iter().map(|&(task, node, address)| (TaskId(task), backend(node, address))).collect();
-    Route { service: ServiceId(5), settings: PortSettings::default(), backends, is_awaited: true }
+    Route { service: ServiceId(5), settings: PortSettings::default(), backends, expects_backends: true }
 }
 
 fn tcp(port: u16) -> PublishedPort {
@@ -284,8 +284,8 @@ async fn a_task_that_is_about_to_be_stopped_gets_no_connection_from_anywhere() {
             break stream;
         }
     };
-    let retired = far.tracker().retire(TaskId(1), Duration::ZERO).await;
-    assert!(retired.left >= 1, "the connection that it has is counted");
+    let retired = far.tracker().drain(TaskId(1), Duration::ZERO).await;
+    assert!(retired.remaining >= 1, "the connection that it has is counted");
     let begun = a.served.load(Ordering::SeqCst);
     for _ in 0..50 {
         assert_eq!(connect(port).await.unwrap().1, b'b');
@@ -293,12 +293,12 @@ async fn a_task_that_is_about_to_be_stopped_gets_no_connection_from_anywhere() {
     assert_eq!(a.served.load(Ordering::SeqCst), begun);
     echo(&mut open, b"and it goes on").await;
     drop(open);
-    assert_eq!(far.tracker().retire(TaskId(1), TIMEOUT).await.left, 0);
+    assert_eq!(far.tracker().drain(TaskId(1), TIMEOUT).await.remaining, 0);
     // The same on the node where the task runs.
     let (stream, _) = connect(port).await.unwrap();
-    assert!(near.tracker().retire(TaskId(2), Duration::ZERO).await.left >= 1);
+    assert!(near.tracker().drain(TaskId(2), Duration::ZERO).await.remaining >= 1);
     drop(stream);
-    assert_eq!(near.tracker().retire(TaskId(2), TIMEOUT).await.left, 0);
+    assert_eq!(near.tracker().drain(TaskId(2), TIMEOUT).await.remaining, 0);
 }
 
 #[tokio::test]
@@ -352,7 +352,7 @@ async fn a_client_without_backends_is_reset_and_one_that_waits_is_served() {
 async fn a_client_that_nobody_will_serve_is_not_kept_waiting() {
     let port = reserve_port();
     let ingress = ingress();
-    let nobody = Route { is_awaited: false, ..route(&[]) };
+    let nobody = Route { expects_backends: false, ..route(&[]) };
     ingress.apply(BTreeMap::from([(tcp(port), nobody)]), BTreeMap::new());
     wait_for("port open", || async { TcpStream::connect((LOCALHOST, port)).await.is_ok() }).await;
     let refused =
@@ -473,7 +473,7 @@ async fn a_task_gets_the_address_of_its_client_on_request() {
         publish(&near, port, &[]).await;
         let client = TcpSocket::new_v4().unwrap();
         client.bind(SocketAddr::new(LOCALHOST, 0)).unwrap();
-        let want = proxy::header(version, client.local_addr().unwrap(), SocketAddr::new(LOCALHOST, port));
+        let want = proxy_protocol::header(version, client.local_addr().unwrap(), SocketAddr::new(LOCALHOST, port));
         let settings = PortSettings { proxy: Some(version), ..PortSettings::default() };
         let route = Route { settings, ..route(&[(1, node, read_header(want.len()).await)]) };
         far.apply(BTreeMap::from([(tcp(port), route.clone())]), BTreeMap::new());

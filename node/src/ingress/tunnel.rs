@@ -70,7 +70,7 @@ pub enum TunnelError {
     Malformed(#[from] CodecError),
     /// The near node did not send its request in time.
     #[error("tunnel request did not arrive in time")]
-    Silent,
+    TimedOut,
     /// The stream or the connection to the task failed.
     #[error("tunnel broke")]
     Io(#[from] io::Error),
@@ -119,7 +119,7 @@ pub(super) async fn read_request<S: AsyncRead + Unpin, T>(
     stream: &mut S,
     resolve: impl Fn(TaskId, u16) -> Option<T>,
 ) -> Result<Option<T>, TunnelError> {
-    let request: Request = timeout(REQUEST_TIMEOUT, receive(stream)).await.map_err(|_| TunnelError::Silent)??;
+    let request: Request = timeout(REQUEST_TIMEOUT, receive(stream)).await.map_err(|_| TunnelError::TimedOut)??;
     Ok(resolve(request.task, request.port))
 }
 
@@ -142,7 +142,7 @@ pub(super) async fn refuse<S: AsyncRead + AsyncWrite + Unpin>(
         stream.shutdown().await
     };
     match timeout(REQUEST_TIMEOUT, answer).await {
-        Err(_) => Err(TunnelError::Silent),
+        Err(_) => Err(TunnelError::TimedOut),
         Ok(result) => result.map_err(TunnelError::Io).and(Err(TunnelError::Refused(refusal))),
     }
 }
@@ -163,7 +163,7 @@ async fn receive<S: AsyncRead + Unpin, T: DeserializeOwned>(stream: &mut S) -> R
     }
     let mut frame = vec![0; length];
     stream.read_exact(&mut frame).await?;
-    Ok(codec::decode_known(&frame)?)
+    Ok(codec::decode_lenient(&frame)?)
 }
 
 #[cfg(test)]
@@ -193,6 +193,6 @@ mod tests {
     #[tokio::test]
     async fn a_silent_stream_is_dropped() {
         let (_near, far) = tokio::io::duplex(64);
-        assert!(matches!(serve_tunnel(far, nowhere, std::future::pending()).await, Err(TunnelError::Silent)));
+        assert!(matches!(serve_tunnel(far, nowhere, std::future::pending()).await, Err(TunnelError::TimedOut)));
     }
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use shoal_api::GivenAddresses;
+use shoal_api::AddressOptions;
 use shoal_control::core::Event;
-use shoal_network::rule_changes::RuleChanges;
+use shoal_network::netlink_monitor::NetlinkMonitor;
 use shoal_protocol::value::NodeStatus;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -33,7 +33,7 @@ const DEBOUNCE: Duration = Duration::from_secs(3);
 
 /// Watches the machine's addresses and routes until the receiver is dropped.
 pub(super) fn watch() -> watch::Receiver<Machine> {
-    let mut changes = RuleChanges::addresses();
+    let mut changes = NetlinkMonitor::addresses();
     let (sender, receiver) = watch::channel(machine::addresses());
     tokio::spawn(async move {
         while !sender.is_closed() {
@@ -69,12 +69,12 @@ fn resolved(settings: &BTreeMap<String, String>) -> Option<Addresses> {
     Some(Addresses { listen: listen.parse().ok()?, advertised: advertised.parse().ok()? })
 }
 
-fn given(settings: &BTreeMap<String, String>, config: &Config) -> GivenAddresses {
+fn given(settings: &BTreeMap<String, String>, config: &Config) -> AddressOptions {
     if settings.get(FLAGS) != Some(&flags(config)) {
-        return GivenAddresses::default();
+        return AddressOptions::default();
     }
     let text = |name| settings.get(name).cloned().unwrap_or_default();
-    GivenAddresses { listen: text(LISTEN), advertise: text(ADVERTISE) }
+    AddressOptions { listen: text(LISTEN), advertise: text(ADVERTISE) }
 }
 
 fn flags(config: &Config) -> String {
@@ -84,10 +84,10 @@ fn flags(config: &Config) -> String {
 
 impl Daemon {
     /// Chooses the addresses for a membership that is about to begin.
-    pub(super) fn choose_addresses(&mut self, given: GivenAddresses) -> Result<(), MembershipError> {
+    pub(super) fn choose_addresses(&mut self, given: AddressOptions) -> Result<(), MembershipError> {
         let chosen = Addresses::choose(&given, &self.config, &machine::addresses());
         self.addresses = chosen.map_err(MembershipError::Invalid)?;
-        let GivenAddresses { listen, advertise } = given;
+        let AddressOptions { listen, advertise } = given;
         for (name, text) in [(LISTEN, listen), (ADVERTISE, advertise), (FLAGS, flags(&self.config))] {
             self.settings.insert(name.to_owned(), text);
         }
@@ -117,7 +117,7 @@ impl Daemon {
             self.store_addresses().await;
         }
         if let Some(member) = &mut self.member {
-            let status = member.control().own_status().clone();
+            let status = member.control().local_status().clone();
             let address = Some(self.addresses.advertised);
             let ranges = machine.ranges;
             member.handle(Event::Status(Box::new(NodeStatus { address, ranges, ..status })));

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use axum::Router;
-use shoal_api::listen::{ListenError, Listening, TcpSocket, Tls};
+use shoal_api::server::listen::{ApiListener, ListenError, TcpSocket, Tls};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -29,7 +29,7 @@ pub(super) async fn serve(
             move || {
                 let host = host.clone();
                 let tls = tls.clone();
-                async move { Listening::open(&host, tls.as_ref().as_ref(), is_read_only).await }
+                async move { ApiListener::open(&host, tls.as_ref().as_ref(), is_read_only).await }
             }
         };
         let first = match open().await {

@@ -11,20 +11,21 @@ use axum::response::Response;
 use shoal_api::snapshot::source::Source;
 use shoal_api::snapshot::status::{LeaseFacts, LinkFacts, NodeFacts, StatusFacts};
 use shoal_api::{
-    ApiError, Engine, Founding, Hub, Joining, LocalBackend, LogLines, LogsBackend, ProxyBackend, Reserved, Rotation,
-    ShoalBackend, Snapshot, SnapshotBackend, SnapshotQuery, StatusReport, SwarmBackend, SystemBackend,
+    AddressReservation, ApiError, ClusterUpdate, DockerProxy, EventBus, InitOptions, JoinOptions, LocalBackend,
+    LogLines, LogsBackend, ProxyBackend, ShoalBackend, Snapshot, SnapshotBackend, SnapshotQuery, StatusReport,
+    SwarmBackend, SystemBackend,
 };
-use shoal_containers::driver::exec::{Launched, Program};
+use shoal_containers::driver::container_manager::ContainerManager;
+use shoal_containers::driver::exec::{ExecProcess, Program};
 use shoal_containers::driver::inventory::Inventory;
-use shoal_containers::driver::keeper::Keeper;
 use shoal_containers::driver::volumes::Volumes;
 use shoal_containers::driver::{Driver, DriverError, ImageInfo, LogQuery, Processes, RemovedImage};
-use shoal_containers::embedded::StorageOnDemand;
+use shoal_containers::embedded::LazyStorage;
 use shoal_containers::moves::Moves;
 use shoal_control::core::{Control, Event};
 use shoal_control::renewal::Validity;
 use shoal_identity::{Backup, Purpose, UnlockKey};
-use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReach};
+use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
@@ -36,11 +37,11 @@ use tokio::io::AsyncRead;
 use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
 
-use super::command::{Command, Loop, LoopEnded, MembershipError};
+use super::command::{Command, LoopEnded, LoopHandle, MembershipError};
 use super::member::Member;
 use super::node_state::node_state;
 use super::peer_api::call_peer;
-use super::readiness::Missing;
+use super::readiness::NotReadyReason;
 use super::shells::Shells;
 use crate::transport::PeerInfo;
 
@@ -51,25 +52,30 @@ pub struct Own {
     /// True while the node's keys are sealed on its disk and were not unlocked since its start.
     pub is_locked: Arc<AtomicBool>,
     /// What this node waits for before it takes part in its cluster.
-    pub missing: Missing,
+    pub missing: NotReadyReason,
     /// The node's images and volumes.
-    pub storage: Arc<StorageOnDemand>,
+    pub storage: Arc<LazyStorage>,
     /// True if every worker may read the output of the node's tasks.
     pub is_output_open: bool,
 }
 
 /// The backend of the API, for this node.
 pub struct NodeBackend {
-    event_loop: Loop,
+    event_loop: LoopHandle,
     own: Own,
     /// The engine that runs the node's containers; empty until the driver is chosen, which happens once.
-    engine: Arc<OnceLock<Arc<Engine>>>,
-    events: Arc<Hub>,
+    engine: Arc<OnceLock<Arc<DockerProxy>>>,
+    events: Arc<EventBus>,
 }
 
 impl NodeBackend {
     /// Creates the backend of the node whose event loop is given.
-    pub fn new(event_loop: Loop, own: Own, engine: Arc<OnceLock<Arc<Engine>>>, events: Arc<Hub>) -> Self {
+    pub fn new(
+        event_loop: LoopHandle,
+        own: Own,
+        engine: Arc<OnceLock<Arc<DockerProxy>>>,
+        events: Arc<EventBus>,
+    ) -> Self {
         Self { event_loop, own, engine, events }
     }
 
@@ -166,7 +172,7 @@ fn status(
             .collect(),
         level: store.level(),
         quarantined: store.quarantined().len(),
-        failures: control.troubles().into_iter().chain(control.overdue_rotation(now.time)).chain(troubles).collect(),
+        failures: control.warnings().into_iter().chain(control.overdue_rotation(now.time)).chain(troubles).collect(),
         notes,
         certificate: Validity { expires, lifetime },
         now: now.wall,
@@ -186,7 +192,7 @@ impl SystemBackend for NodeBackend {
         self.own.missing.get()
     }
 
-    fn events(&self) -> Arc<Hub> {
+    fn events(&self) -> Arc<EventBus> {
         self.events.clone()
     }
 
@@ -207,14 +213,14 @@ impl SnapshotBackend for NodeBackend {
 
     async fn status(&self) -> Result<StatusReport, ApiError> {
         let shells = self.shells().await?;
-        let failure = shells.disk.failure().and_then(|failure| failure.describe(self.now()));
-        let obstacle = shells.driver.obstacle().map(|why| format!("no container can start on this node: {why}"));
+        let failure = shells.disk.failure().and_then(|failure| failure.warning(self.now()));
+        let obstacle = shells.driver.host_problem().map(|why| format!("no container can start on this node: {why}"));
         let shells_say = (
             failure
                 .into_iter()
-                .chain(shells.disk.metrics().slowness())
+                .chain(shells.disk.metrics().slow_disk_warning())
                 .chain(obstacle)
-                .chain(shells.driver.damages())
+                .chain(shells.driver.damage_warnings())
                 .collect(),
             shells.driver.limitation().into_iter().collect(),
         );
@@ -227,7 +233,7 @@ impl SnapshotBackend for NodeBackend {
 
 #[async_trait]
 impl ProxyBackend for NodeBackend {
-    fn engine(&self) -> Option<Arc<Engine>> {
+    fn engine(&self) -> Option<Arc<DockerProxy>> {
         self.engine.get().cloned()
     }
 
@@ -239,7 +245,7 @@ impl ProxyBackend for NodeBackend {
 #[async_trait]
 impl SwarmBackend for NodeBackend {
     async fn write(&self, write: Write) -> Result<Written, WriteError> {
-        self.event_loop.ask_member(|member, reply| member.write(write, reply)).await
+        self.event_loop.call_member(|member, reply| member.write(write, reply)).await
     }
 
     async fn seal(&self, purpose: Purpose, data: Zeroizing<Vec<u8>>) -> Result<Sealed, WriteError> {
@@ -247,14 +253,14 @@ impl SwarmBackend for NodeBackend {
     }
 
     async fn secret_equals(&self, id: ObjectId, data: Zeroizing<Vec<u8>>) -> Result<bool, WriteError> {
-        self.event_loop.read_member(move |member| member.holds(id, &data)).await
+        self.event_loop.read_member(move |member| member.secret_equals(id, &data)).await
     }
 
-    async fn init(&self, founding: Founding) -> Result<(), ApiError> {
+    async fn init(&self, founding: InitOptions) -> Result<(), ApiError> {
         self.change(|reply| Command::Init { founding, reply }).await
     }
 
-    async fn join(&self, joining: Joining) -> Result<(), ApiError> {
+    async fn join(&self, joining: JoinOptions) -> Result<(), ApiError> {
         self.change(|reply| Command::Join { joining, reply }).await
     }
 
@@ -275,8 +281,8 @@ impl SwarmBackend for NodeBackend {
         Ok(self.event_loop.read_member(Member::tokens).await?)
     }
 
-    async fn rotate(&self, what: Rotation, version: u64) -> Result<Written, WriteError> {
-        self.event_loop.ask_member(move |member, reply| member.rotate(&what, version, reply)).await
+    async fn rotate(&self, what: ClusterUpdate, version: u64) -> Result<Written, WriteError> {
+        self.event_loop.call_member(move |member, reply| member.rotate(&what, version, reply)).await
     }
 }
 
@@ -287,12 +293,12 @@ impl LocalBackend for NodeBackend {
         driver.inventory().ok_or_else(|| ApiError::unsupported("looking at containers with this node's driver"))
     }
 
-    async fn container_manager(&self) -> Result<Arc<dyn Keeper>, ApiError> {
+    async fn container_manager(&self) -> Result<Arc<dyn ContainerManager>, ApiError> {
         let driver = self.driver().await.ok_or_else(ApiError::not_in_cluster)?;
-        driver.keeper().ok_or_else(|| ApiError::unsupported("keeping containers with this node's driver"))
+        driver.container_manager().ok_or_else(|| ApiError::unsupported("keeping containers with this node's driver"))
     }
 
-    async fn execute(&self, task: TaskId, program: &Program) -> Result<Launched, DriverError> {
+    async fn execute(&self, task: TaskId, program: &Program) -> Result<ExecProcess, DriverError> {
         let driver = self.driver().await.ok_or(DriverError::NoSuchTask(task))?;
         driver.execute(task, program).await
     }
@@ -339,7 +345,7 @@ impl LocalBackend for NodeBackend {
         }
     }
 
-    async fn reserve_addresses(&self, networks: BTreeSet<ObjectId>) -> Result<Reserved, ApiError> {
+    async fn reserve_addresses(&self, networks: BTreeSet<ObjectId>) -> Result<AddressReservation, ApiError> {
         super::standalone::reserve(&self.event_loop, self.shells().await?, networks).await
     }
 
@@ -381,8 +387,8 @@ impl ShoalBackend for NodeBackend {
         self.shells().await?.moves.ok_or_else(no_volumes)
     }
 
-    async fn check_networks(&self, service: Option<String>) -> Result<Vec<TaskReach>, ApiError> {
-        let found = self.shells().await?.overlay.reach(service).await;
+    async fn check_networks(&self, service: Option<String>) -> Result<Vec<TaskReachability>, ApiError> {
+        let found = self.shells().await?.overlay.check_reachability(service).await;
         found.map_err(|error| ApiError::unavailable(format!("failed to look which tasks answer: {error}")))
     }
 }

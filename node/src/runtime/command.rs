@@ -1,7 +1,7 @@
 //! Commands by which the API and other parts of the daemon reach the event loop.
 
 use shoal_api::error::ALREADY_IN_CLUSTER;
-use shoal_api::{Founding, Joining};
+use shoal_api::{InitOptions, JoinOptions};
 use shoal_control::core::Control;
 use shoal_identity::{Backup, UnlockKey};
 use shoal_protocol::Now;
@@ -32,14 +32,14 @@ pub(super) enum Command {
     /// Creates a new cluster.
     Init {
         /// The parameters of the cluster.
-        founding: Founding,
+        founding: InitOptions,
         /// Receives the result.
         reply: Reply,
     },
     /// Joins an existing cluster.
     Join {
         /// The cluster's members, the token and the parameters of this node.
-        joining: Joining,
+        joining: JoinOptions,
         /// Receives the result.
         reply: Reply,
     },
@@ -112,7 +112,7 @@ pub(super) type TracedCommand = (tracing::Span, Command);
 
 /// Sends commands to the event loop. Cheap to clone.
 #[derive(Clone)]
-pub struct Loop {
+pub struct LoopHandle {
     commands: mpsc::Sender<TracedCommand>,
 }
 
@@ -121,7 +121,7 @@ pub struct Loop {
 #[error("the daemon is shutting down")]
 pub struct LoopEnded;
 
-impl Loop {
+impl LoopHandle {
     /// Creates the sender of commands, and the receiver for the event loop.
     pub(super) fn new() -> (Self, mpsc::Receiver<TracedCommand>) {
         let (commands, receiver) = mpsc::channel(COMMANDS_MAX);
@@ -143,7 +143,7 @@ impl Loop {
     }
 
     /// Runs a function on this node's membership, and waits for the result that it sends.
-    pub(super) async fn ask_member<T: Send + 'static>(
+    pub(super) async fn call_member<T: Send + 'static>(
         &self,
         call: impl FnOnce(&mut Member, oneshot::Sender<Result<T, WriteError>>) + Send + 'static,
     ) -> Result<T, WriteError> {
@@ -162,7 +162,7 @@ impl Loop {
         read: impl FnOnce(&Member) -> Result<T, WriteError> + Send + 'static,
     ) -> Result<T, WriteError> {
         // The caller may have gone away meanwhile.
-        self.ask_member(move |member, reply| drop(reply.send(read(member)))).await
+        self.call_member(move |member, reply| drop(reply.send(read(member)))).await
     }
 
     /// Sends a command that contains the sender for its result, and waits for the result.
@@ -179,15 +179,15 @@ impl Loop {
 
 #[cfg(test)]
 mod tests {
-    use shoal_containers::logged::Logged;
+    use shoal_containers::log_capture::LogCapture;
 
     use super::*;
 
     #[tokio::test]
     async fn log_lines_of_a_command_name_its_request() {
         use tracing::Instrument;
-        let logged = Logged::capture();
-        let (handle, mut commands) = Loop::new();
+        let logged = LogCapture::capture();
+        let (handle, mut commands) = LoopHandle::new();
         let request =
             async move { handle.read_control(|_, _| ()).await }.instrument(tracing::info_span!("request", id = 7));
         let answer = async {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use shoal_containers::docker::{DockerConfig, DockerDriver};
 use shoal_containers::driver::{Capacity, Driver, DriverError};
-use shoal_containers::embedded::{EmbeddedConfig, EmbeddedDriver, StorageOnDemand};
+use shoal_containers::embedded::{EmbeddedConfig, EmbeddedDriver, LazyStorage};
 use shoal_containers::fake::FakeDriver;
 use shoal_network::overlay::Overlay;
 use shoal_protocol::{ClusterId, NodeId};
@@ -48,7 +48,7 @@ pub async fn open(
     settings: &BTreeMap<String, String>,
     node: NodeId,
     cluster: ClusterId,
-    storage: &StorageOnDemand,
+    storage: &LazyStorage,
     overlay: &Overlay,
 ) -> Result<OpenedDriver, DriverError> {
     let docker = || async {

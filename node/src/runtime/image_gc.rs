@@ -8,27 +8,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_containers::driver::inventory::Inventory;
-use shoal_control::images::{Rules, ServiceImages};
+use shoal_control::images::{GcPolicy, ServiceImages};
 
 use super::clock;
-use super::command::Loop;
+use super::command::LoopHandle;
 
 /// Bounds of the interval between two collections.
 const INTERVAL_MAX: Duration = Duration::from_secs(30);
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Spawns the garbage collector, unless the rules keep all images.
-pub(super) fn spawn(event_loop: Loop, rules: Rules) {
-    if rules.keep_all() {
+pub(super) fn spawn(event_loop: LoopHandle, rules: GcPolicy) {
+    if rules.is_disabled() {
         return;
     }
-    let interval = rules.kept.map_or(INTERVAL_MAX, |retention| (retention / 4).clamp(INTERVAL_MIN, INTERVAL_MAX));
+    let interval = rules.retention.map_or(INTERVAL_MAX, |retention| (retention / 4).clamp(INTERVAL_MIN, INTERVAL_MAX));
     tokio::spawn(async move {
         loop {
             tokio::time::sleep(INTERVAL_MIN).await;
             let _ = tokio::time::timeout(interval - INTERVAL_MIN, wait_for_disk_pressure(&event_loop, rules)).await;
             let Some((inventory, images)) = needed_images(&event_loop).await else { continue };
-            if let Err(error) = inventory.remove_idle(images, rules).await {
+            if let Err(error) = inventory.remove_unused(images, rules).await {
                 tracing::warn!(%error, "failed to remove unused images; retrying");
             }
         }
@@ -36,16 +36,16 @@ pub(super) fn spawn(event_loop: Loop, rules: Rules) {
 }
 
 /// Completes when pulls have filled the disk, so that the next collection runs early.
-async fn wait_for_disk_pressure(event_loop: &Loop, rules: Rules) {
+async fn wait_for_disk_pressure(event_loop: &LoopHandle, rules: GcPolicy) {
     match event_loop.read_member(|member| Ok(member.shells().driver.inventory())).await {
-        Ok(Some(inventory)) => inventory.short_of_room(rules).await,
+        Ok(Some(inventory)) => inventory.await_low_disk_space(rules).await,
         Ok(None) | Err(_) => std::future::pending().await,
     }
 }
 
 /// Returns the image store and the images that services need. Returns `None` if a Docker Engine stores the images, or
 /// if this node's state may be stale.
-async fn needed_images(event_loop: &Loop) -> Option<(Arc<dyn Inventory>, BTreeSet<String>)> {
+async fn needed_images(event_loop: &LoopHandle) -> Option<(Arc<dyn Inventory>, BTreeSet<String>)> {
     let found = event_loop.read_member(|member| {
         let control = member.control();
         let inventory = member.shells().driver.inventory().filter(|_| control.has_quorum(clock::now().time));

@@ -7,29 +7,29 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header;
 use futures::{StreamExt, TryStreamExt};
-use shoal_containers::driver::images::Neighbours;
-use shoal_containers::moves::Files;
-use shoal_control::images::sources;
+use shoal_containers::driver::images::LayerPeers;
+use shoal_containers::moves::TarStream;
+use shoal_control::images::peers;
 use shoal_protocol::NodeId;
 
-use super::command::Loop;
+use super::command::LoopHandle;
 use super::peer_api::call_peer;
 
-pub(super) struct LayerSources(pub(super) Loop);
+pub(super) struct LayerSources(pub(super) LoopHandle);
 
 #[async_trait]
-impl Neighbours for LayerSources {
-    async fn to_ask(&self, image: &str) -> Vec<NodeId> {
+impl LayerPeers for LayerSources {
+    async fn peers_for(&self, image: &str) -> Vec<NodeId> {
         let image = image.to_owned();
         let candidates = self.0.read_control(move |control, _| {
             control.map(|control| {
-                sources::to_ask(control.store(), control.me(), &image, |node| control.nodes().health(node))
+                peers::peers_for(control.store(), control.me(), &image, |node| control.nodes().health(node))
             })
         });
         candidates.await.ok().flatten().unwrap_or_default()
     }
 
-    async fn layer(&self, node: NodeId, diff_id: &str) -> Option<Files> {
+    async fn layer(&self, node: NodeId, diff_id: &str) -> Option<TarStream> {
         let transport = self.0.read_member(|member| Ok(member.shells().transport)).await.ok()?;
         let request =
             Request::get(format!("/shoal/layers/{diff_id}")).header(header::HOST, "shoal").body(Body::empty());

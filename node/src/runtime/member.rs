@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use shoal_control::core::{Action, Control, Event, News, PersistBatch, RequestId};
+use shoal_control::core::{Action, Control, Event, PersistBatch, RequestId, TelemetryBatch};
 use shoal_control::discovery;
-use shoal_control::drain::{Ask, End};
+use shoal_control::drain::{DrainOutcome, DrainRequest};
 use shoal_control::overlay::Attachment;
 use shoal_control::task::DriverReport;
 use shoal_identity::Membership;
@@ -60,7 +60,7 @@ pub(super) enum MemberEvent {
     /// An attempt to renew this node's certificate has ended.
     Renewed(Box<Outcome>),
     /// A manager has drained or resumed this node at its request, or has failed to.
-    Drain(Result<Ask, String>),
+    Drain(Result<DrainRequest, String>),
     PortErrors,
     /// The set of this node's volumes has changed.
     Volumes,
@@ -180,7 +180,7 @@ impl Member {
         let started = Instant::now();
         self.control.handle_event(event, clock::now());
         let took = started.elapsed();
-        let News { notices, counts, changes } = self.control.take_news();
+        let TelemetryBatch { notices, counts, changes } = self.control.take_telemetry();
         self.telemetry.record_event(counts, took);
         notices.into_iter().for_each(|notice| self.telemetry.record_notice(notice));
         if !changes.is_empty() {
@@ -200,7 +200,7 @@ impl Member {
             MemberEvent::Driver(task, report) => self.handle(Event::Driver { task, report }),
             MemberEvent::Gossip => self.apply_gossip(),
             MemberEvent::Announcement(node, address) => {
-                self.handle_discovery(discovery::Event::Heard { node, address })
+                self.handle_discovery(discovery::Event::Announced { node, address })
             }
             MemberEvent::File(request) => self.handle_file_request(request),
             MemberEvent::Renewed(renewed) => {
@@ -210,18 +210,18 @@ impl Member {
                         tracing::info!(role = %granted.role, "this node has a new role");
                     }
                     self.membership = membership;
-                    self.handle(Event::Granted(granted));
+                    self.handle(Event::CertificateChanged(granted));
                 }
             }
             MemberEvent::Drain(answer) => self.drainer.handle_result(answer, clock::now().time),
             MemberEvent::PortErrors => {
                 let port_errors = by_number(&self.port_errors.borrow_and_update());
-                let status = self.control.own_status().clone();
+                let status = self.control.local_status().clone();
                 self.handle(Event::Status(Box::new(NodeStatus { port_errors, ..status })));
             }
             MemberEvent::Volumes => {
                 let volumes = self.volumes.borrow_and_update().clone();
-                let status = self.control.own_status().clone();
+                let status = self.control.local_status().clone();
                 self.handle(Event::Status(Box::new(NodeStatus { volumes, ..status })));
             }
             MemberEvent::ShellStopped(shell) => return Err(ShellStopped(shell)),
@@ -239,7 +239,7 @@ impl Member {
     /// Starts a write for a client of the API.
     pub(super) fn write(&mut self, write: Write, reply: oneshot::Sender<Result<Written, WriteError>>) {
         // The disk is checked again, because a user may just have freed space.
-        let refusal = self.shells.disk.refusal().map(|error| error.to_string());
+        let refusal = self.shells.disk.space_error().map(|error| error.to_string());
         if refusal.as_deref() != self.control.storage_refusal() {
             self.handle(Event::Storage(refusal));
         }
@@ -275,7 +275,7 @@ impl Member {
                         self.transport.send_to_incarnation(to, incarnation, &message, priority);
                     }
                 }
-                Action::Spread { to, message } => self.transport.send_all(&to, &message),
+                Action::Broadcast { to, message } => self.transport.send_all(&to, &message),
                 Action::Persist { token, batch } => {
                     if self.persist.send((token, *batch)).await.is_err() {
                         self.handle(Event::PersistFailed { token, error: "the store is closed".to_owned() });
@@ -293,10 +293,10 @@ impl Member {
                     self.set_peers(known, far, banned);
                 }
                 Action::Trust(trust) => self.set_trust(trust),
-                Action::Rotate => self.rotate_keys(),
+                Action::RotateKeys => self.rotate_keys(),
                 Action::Reseal { secret } => self.reseal(secret),
                 Action::ResealCredentials { service } => self.reseal_credentials(service),
-                Action::Succeed => stop_reason = Some(StopReason::NewLineage),
+                Action::BeginLineage => stop_reason = Some(StopReason::NewLineage),
                 Action::Removed => stop_reason = Some(StopReason::Removed),
             }
         }
@@ -376,11 +376,11 @@ impl Member {
             known.into_iter().map(|(node, addresses)| (node, addresses.into_iter().collect())).collect();
         if let Some(moves) = self.shells.moves.clone() {
             let gone = banned.clone();
-            tokio::task::spawn_blocking(move || moves.part_from(&gone)); // writes to the disk
+            tokio::task::spawn_blocking(move || moves.handle_removed_nodes(&gone)); // writes to the disk
         }
         self.transport.set_banned(banned);
         let near = || known.iter().filter(|(node, _)| !far.contains(node));
-        self.handle_discovery(discovery::Event::Known {
+        self.handle_discovery(discovery::Event::Members {
             near: near().map(|(node, _)| *node).collect(),
             far: far.clone(),
         });
@@ -407,7 +407,7 @@ impl Member {
     }
 
     /// Returns how the drain has ended; `None` while it is in progress.
-    pub(super) fn drain_outcome(&self) -> Option<End> {
+    pub(super) fn drain_outcome(&self) -> Option<DrainOutcome> {
         self.drainer.outcome(&self.control, clock::now().time)
     }
 

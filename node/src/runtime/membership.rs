@@ -7,18 +7,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use shoal_api::{Engine, Founding};
+use shoal_api::{DockerProxy, InitOptions};
 use shoal_containers::driver;
-use shoal_containers::driver::files::TaskFiles;
-use shoal_containers::driver::measured::Measured;
-use shoal_containers::moves::{Moves, Reported};
-use shoal_control::core::{Boot, Control, Event, Faults, LeftBehind, bootstrap};
+use shoal_containers::driver::metrics::InstrumentedDriver;
+use shoal_containers::driver::secrets::TaskFiles;
+use shoal_containers::moves::{Moves, ReportedVolumes};
+use shoal_control::core::{Boot, Control, Event, Faults, LostChanges, bootstrap};
 use shoal_control::lease;
 use shoal_control::overlay::plan;
 use shoal_control::task::DriverReport;
 use shoal_identity::{IdentityError, Membership, NodeKey, create_cluster};
 use shoal_network::overlay::Overlay;
-use shoal_protocol::catalog::Report;
+use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::record::{Key, Record};
 use shoal_protocol::subnet::Subnet;
@@ -64,8 +64,8 @@ pub(super) struct InitialState {
     pub(super) membership: Membership,
     pub(super) records: Vec<Record>,
     pub(super) leases: Option<lease::Durable>,
-    pub(super) catalog: Option<Report>,
-    pub(super) left_behind: Option<LeftBehind>,
+    pub(super) catalog: Option<HistoryReport>,
+    pub(super) left_behind: Option<LostChanges>,
     pub(super) restarted: bool,
     pub(super) addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
     pub(super) transport: Option<(TransportHandle, mpsc::Receiver<TransportEvent>)>,
@@ -73,26 +73,26 @@ pub(super) struct InitialState {
 }
 
 /// Returns the volumes that a node reported last, according to its own disk.
-fn reported_volumes(records: &[Record], node: NodeId) -> Reported {
+fn reported_volumes(records: &[Record], node: NodeId) -> ReportedVolumes {
     let status = records.iter().find(|record| record.key == Key::NodeStatus(node));
-    match status.map(Value::open) {
+    match status.map(Value::from_record) {
         Some(Ok(Some(Value::NodeStatus(status)))) => status.volumes,
-        _ => Reported::new(), // a node that never reported anything
+        _ => ReportedVolumes::new(), // a node that never reported anything
     }
 }
 
 impl Daemon {
     /// Creates a new cluster with this node as its first manager.
-    pub(super) async fn init(&mut self, founding: Founding) -> Result<(), MembershipError> {
+    pub(super) async fn init(&mut self, founding: InitOptions) -> Result<(), MembershipError> {
         self.ensure_no_membership()?;
-        let Founding { settings, shown, availability, addresses } = founding;
+        let InitOptions { settings, shown, availability, addresses } = founding;
         self.choose_addresses(addresses)?;
         let failed = |error: anyhow::Error| MembershipError::Failed(format!("{error:#}"));
         let wall = clock::now().wall;
         let key = NodeKey::generate();
         let (membership, cluster) =
             create_cluster(&key, &settings, wall).map_err(|error| MembershipError::Failed(error.to_string()))?;
-        let cluster = ClusterObject { shown, ..cluster }.with_default_rule();
+        let cluster = ClusterObject { shown, ..cluster }.with_default_node_loss_policy();
         let (records, leases) = bootstrap::first_records(key.node_id(), availability, cluster, wall)
             .map_err(|error| MembershipError::Failed(error.to_string()))?;
         let start = InitialState {
@@ -156,7 +156,7 @@ impl Daemon {
         let discovery =
             PeerDiscovery::start(&self.config, node, cluster, transport.clone(), start.seeds, seed, now.time);
         let renewer = Renewer::start(start.key, expires, self.disk.clone(), seed, now);
-        let ingress = self.start_ingress(node, seed, driver.returns_answers(), &transport);
+        let ingress = self.start_ingress(node, seed, driver.transparent_subnet(), &transport);
         let (files, file_requests) = fetcher::start(node, transport.clone(), self.config.socket());
         let (reports, driver_reports) = mpsc::channel(EVENTS_MAX);
         let (sender, events) = mpsc::channel(EVENTS_MAX);
@@ -169,7 +169,7 @@ impl Daemon {
             records: start.records,
             leases: start.leases,
             catalog: start.catalog,
-            left_behind: start.left_behind,
+            lost_changes: start.left_behind,
             restarted: start.restarted,
             voter_timeout: Duration::from_secs(self.config.voter_timeout),
             mesh_limit: self.config.mesh_limit,
@@ -230,7 +230,7 @@ impl Daemon {
     ) -> anyhow::Result<(Arc<dyn driver::Driver>, Overlay)> {
         let overlay = Overlay::start(node, self.links.runtime().clone(), self.metrics.overlay.clone())
             .context("failed to start the thread for the cluster's networks")?;
-        overlay.begin(plan::first(records));
+        overlay.set_initial_plan(plan::initial(records));
         let hostname = self.hostname();
         let opened =
             driver_choice::open(&self.config, &hostname, &self.settings, node, cluster, &self.storage, &overlay);
@@ -238,7 +238,7 @@ impl Daemon {
         if let Some(chosen) = opened.chosen {
             self.store_driver_choice(chosen).await?;
         }
-        Ok((Measured::wrap(opened.driver, self.metrics.driver.clone()), overlay))
+        Ok((InstrumentedDriver::wrap(opened.driver, self.metrics.driver.clone()), overlay))
     }
 
     /// Starts the agent, which runs tasks, and the service for named volumes if the driver supports them.
@@ -273,7 +273,7 @@ impl Daemon {
         let address =
             self.config.docker_host.parse().ok().filter(|_| is_undecided && !self.config.serves_docker_socket());
         let Some(address) = address else { return Ok(()) };
-        if Engine::new(address).answers().await {
+        if DockerProxy::new(address).has_responded().await {
             self.store_driver_choice(driver_choice::DOCKER).await
         } else {
             Ok(())
@@ -337,11 +337,11 @@ impl Daemon {
             flows_max: ingress::flows_max(),
             seed,
             clock: Arc::new(|| clock::now().time),
-            serving: Arc::default(),
+            tracker: Arc::default(),
             metrics: self.metrics.ingress.clone(),
             forwarders: self.forwarders.clone(),
             links: self.links.runtime().clone(),
-            containers,
+            transparent_subnet: containers,
         };
         Ingress::spawn(config, Arc::new(TransportTunnels(transport.clone())))
     }
@@ -351,13 +351,13 @@ impl Daemon {
     }
 
     /// Returns what this node reports about itself first, with the volumes that it reported before it was restarted.
-    async fn node_status(&self, driver: &dyn driver::Driver, reported: Reported) -> anyhow::Result<NodeStatus> {
+    async fn node_status(&self, driver: &dyn driver::Driver, reported: ReportedVolumes) -> anyhow::Result<NodeStatus> {
         let capacity = driver.capacity().await.context("failed to measure this node's CPU and memory")?;
         Ok(NodeStatus {
             nano_cpus: capacity.nano_cpus,
             memory_bytes: capacity.memory_bytes,
             engine: driver.engine(),
-            volumes: driver.volumes().map_or_else(Reported::new, |_| reported),
+            volumes: driver.volumes().map_or_else(ReportedVolumes::new, |_| reported),
             ..super::base_status(&self.config, self.addresses.advertised)
         })
     }

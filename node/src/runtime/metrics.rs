@@ -13,7 +13,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
-use shoal_containers::driver::measured::DriverMetrics;
+use shoal_containers::driver::metrics::DriverMetrics;
 use shoal_control::core::{Control, Counts, Notice};
 use shoal_network::overlay::OverlayMetrics;
 use shoal_protocol::lease::LeaseId;
@@ -254,7 +254,7 @@ impl Telemetry {
     pub(super) fn update_gauges(&self, control: &Control, now: Time) {
         self.metrics.links.set(control.nodes().connected().len() as u64);
         self.metrics.records.set(control.store().len() as u64);
-        self.metrics.disagreement.set(control.disagrees_for(now).as_secs_f64());
+        self.metrics.disagreement.set(control.diverged_for(now).as_secs_f64());
     }
 
     /// Records a message that is about to be sent.
@@ -308,7 +308,7 @@ impl Telemetry {
             Notice::Planned { service, epoch, writes } => {
                 tracing::debug!(%service, epoch, writes, "service plan written");
             }
-            Notice::Trouble(trouble) => tracing::error!(trouble, "this node has a problem; run 'shoal status'"),
+            Notice::Warning(trouble) => tracing::error!(trouble, "this node has a problem; run 'shoal status'"),
         }
     }
 

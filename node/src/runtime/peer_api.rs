@@ -5,7 +5,8 @@ use axum::extract::Request;
 use axum::http::Method;
 use axum::response::{IntoResponse, Response};
 use hyper_util::rt::TokioIo;
-use shoal_api::{ApiError, FromPeer, listen};
+use shoal_api::server::listen;
+use shoal_api::{ApiError, FromPeer};
 use shoal_protocol::NodeId;
 use shoal_protocol::token::Role;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_api::Engine;
+use shoal_api::DockerProxy;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -26,9 +26,9 @@ const LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Why this node does not take part in its cluster yet, as a text for users. Shared with the API.
 #[derive(Debug, Clone, Default)]
-pub struct Missing(Arc<Mutex<Option<String>>>);
+pub struct NotReadyReason(Arc<Mutex<Option<String>>>);
 
-impl Missing {
+impl NotReadyReason {
     /// Returns the reason; `None` if the node waits for nothing.
     pub fn get(&self) -> Option<String> {
         self.0.lock().clone()
@@ -55,13 +55,13 @@ impl ThrottledLog {
 /// A delayed start: the loaded state, and the task that waits for the prerequisites.
 #[derive(Default)]
 pub(super) struct PendingStart {
-    missing: Missing,
+    missing: NotReadyReason,
     held: Option<(Loaded, JoinHandle<()>)>,
 }
 
 impl PendingStart {
     /// Returns the reason that the API gives.
-    pub(super) fn missing(&self) -> Missing {
+    pub(super) fn missing(&self) -> NotReadyReason {
         self.missing.clone()
     }
 
@@ -95,14 +95,14 @@ impl Prerequisites {
         }
         let address =
             self.config.docker_host.parse().ok().filter(|_| driver_choice::is_docker(&self.config, &self.settings));
-        let Some(engine) = address.map(Engine::new) else { return Ok(()) };
-        match engine.answers().await {
+        let Some(engine) = address.map(DockerProxy::new) else { return Ok(()) };
+        match engine.has_responded().await {
             true => Ok(()),
             false => Err(format!("the Docker Engine at {} does not answer; start it", self.config.docker_host)),
         }
     }
 
-    async fn wait(self, missing: Missing) {
+    async fn wait(self, missing: NotReadyReason) {
         let started = Instant::now();
         let mut warnings = ThrottledLog::default();
         while let Err(reason) = self.check().await {

@@ -58,7 +58,7 @@ impl Shells {
         events: mpsc::Sender<Event>,
         moves: Option<Arc<Moves>>,
     ) -> Self {
-        overlay.use_links(TransportLinks(transport.clone()));
+        overlay.set_links(TransportLinks(transport.clone()));
         let disk = renewer.disk.clone();
         let certificate = renewer.expires();
         Self { node, driver, overlay, transport, disk, certificate, events, changed: watch::Sender::new(()), moves }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use shoal_control::drain::End;
+use shoal_control::drain::DrainOutcome;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::membership::CLEANUP_TIMEOUT;
@@ -61,9 +61,11 @@ impl Daemon {
         let Some(member) = &self.member else { return !self.leave.is_stopping_containers() };
         match member.drain_outcome() {
             None => return false,
-            Some(End::Empty) => tracing::info!("no task is left on this node"),
-            Some(End::Alone) => tracing::warn!("no other node takes tasks; this node's tasks keep running"),
-            Some(End::Late(tasks)) => {
+            Some(DrainOutcome::Empty) => tracing::info!("no task is left on this node"),
+            Some(DrainOutcome::NoOtherNode) => {
+                tracing::warn!("no other node takes tasks; this node's tasks keep running")
+            }
+            Some(DrainOutcome::TimedOut(tasks)) => {
                 tracing::warn!(
                     tasks,
                     "failed to drain this node within --drain-timeout; its remaining tasks keep running"

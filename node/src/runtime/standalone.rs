@@ -9,10 +9,10 @@ use std::time::Duration;
 use anyhow::Context;
 use futures::{FutureExt, StreamExt};
 use shoal_api::events::{self, Scope};
-use shoal_api::{ApiError, Hub, Reserved};
-use shoal_containers::driver::keeper::{LocalEvent, Surroundings};
+use shoal_api::{AddressReservation, ApiError, EventBus};
+use shoal_containers::driver::container_manager::{DaemonHooks, LocalEvent};
 use shoal_containers::driver::standalone::StandaloneContainers;
-use shoal_containers::driver::{Driver, files};
+use shoal_containers::driver::{Driver, secrets};
 use shoal_containers::moves::Moves;
 use shoal_control::core::Event;
 use shoal_control::overlay::Attachment;
@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use super::clock;
-use super::command::Loop;
+use super::command::LoopHandle;
 use super::member::Member;
 use super::shells::Shells;
 use crate::ingress::IngressHandle;
@@ -46,12 +46,12 @@ const RESERVE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn startup_events(node: NodeId, driver: &Arc<dyn Driver>) -> anyhow::Result<[Event; 2]> {
     let tasks = driver.list().await.context("failed to list this node's containers")?;
     let running = tasks.iter().filter(|found| matches!(found.state, FoundState::Running(_)));
-    files::clear(node, &running.filter(|_| driver.needs_mount_sources()).map(|found| found.task).collect());
+    secrets::clear(node, &running.filter(|_| driver.needs_mount_sources()).map(|found| found.task).collect());
     let standalone = match driver.clone().standalone() {
         Some(engine) => engine.standalone().await.context("failed to list containers in the cluster's networks")?,
         None => BTreeMap::new(),
     };
-    Ok([Event::Standalone(standalone), Event::Found(tasks)])
+    Ok([Event::Standalone(standalone), Event::ContainersFound(tasks)])
 }
 
 /// Reports the standalone containers to `Control` until the member stops.
@@ -66,14 +66,19 @@ pub(super) fn watch(driver: Arc<dyn Driver>, events: mpsc::Sender<Event>) {
 }
 
 /// Runs the embedded driver's management of standalone containers until the member stops.
-pub(super) fn manage(shells: &Shells, ingress: &IngressHandle, hub: Arc<Hub>, socket: Option<PathBuf>) {
-    let Some(keeper) = shells.driver.clone().keeper() else { return };
+pub(super) fn manage(shells: &Shells, ingress: &IngressHandle, hub: Arc<EventBus>, socket: Option<PathBuf>) {
+    let Some(keeper) = shells.driver.clone().container_manager() else { return };
     let tell = move |LocalEvent { kind, action, id, attributes }| {
         hub.publish(events::Event { kind, action, id, attributes, scope: Scope::Local, time: clock::now().wall });
     };
     let moves = shells.moves.clone();
     let admit = Box::new(move |volumes| wait_for_volumes(moves.clone(), volumes).boxed());
-    let serving = keeper.serve(Surroundings { ports: Box::new(ingress.clone()), tell: Box::new(tell), admit, socket });
+    let serving = keeper.serve(DaemonHooks {
+        ports: Box::new(ingress.clone()),
+        emit: Box::new(tell),
+        admit_volumes: admit,
+        socket,
+    });
     let events = shells.events.clone();
     tokio::spawn(async move {
         tokio::select! {
@@ -115,10 +120,10 @@ async fn report_changes(engine: &dyn StandaloneContainers, events: &mpsc::Sender
 
 /// Reserves an address in each of these networks for a container, and sets the networks up in the engine.
 pub(super) async fn reserve(
-    event_loop: &Loop,
+    event_loop: &LoopHandle,
     shells: Shells,
     networks: BTreeSet<ObjectId>,
-) -> Result<Reserved, ApiError> {
+) -> Result<AddressReservation, ApiError> {
     let unsupported = || ApiError::unsupported("connecting containers to networks with this node's driver");
     let engine = shells.driver.standalone().ok_or_else(unsupported)?;
     let id = TaskId(rand::random());
@@ -129,11 +134,11 @@ pub(super) async fn reserve(
         let name = engine.open_network(&attachment).await.map_err(|error| ApiError::internal(error.to_string()))?;
         opened.push((attachment, name));
     }
-    Ok(Reserved { id, node: shells.node, places: opened })
+    Ok(AddressReservation { id, node: shells.node, attachments: opened })
 }
 
 async fn wait_for_attachments(
-    event_loop: &Loop,
+    event_loop: &LoopHandle,
     id: TaskId,
     networks: BTreeSet<ObjectId>,
 ) -> Result<Vec<Attachment>, ApiError> {
@@ -143,7 +148,7 @@ async fn wait_for_attachments(
         // The caller may have gone away meanwhile.
         let _ = reply.send(Ok(()));
     };
-    event_loop.ask_member(reserve).await?;
+    event_loop.call_member(reserve).await?;
     // After a timeout, the last reason for waiting becomes the error.
     let _ = timeout(RESERVE_TIMEOUT, places.wait_for(Result::is_ok)).await;
     places.borrow().clone().map_err(ApiError::unavailable)

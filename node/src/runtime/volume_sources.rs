@@ -9,8 +9,8 @@ use axum::extract::Request;
 use axum::http::{Method, StatusCode, header};
 use axum::response::Response;
 use futures::{StreamExt, TryStreamExt};
-use shoal_api::{COPY_HEADER, read_refusal};
-use shoal_containers::moves::{Files, MoveError, Sources};
+use shoal_api::{COPY_HEADER, read_error_message};
+use shoal_containers::moves::{MoveError, SourceClient, TarStream};
 use shoal_protocol::NodeId;
 
 use super::peer_api::call_peer;
@@ -33,16 +33,16 @@ impl TransportSources {
         match response.status() {
             status if status.is_success() => Ok(response),
             StatusCode::NOT_FOUND => Err(MoveError::Unknown),
-            StatusCode::CONFLICT => Err(MoveError::InUse(read_refusal(response).await)),
-            StatusCode::SERVICE_UNAVAILABLE => Err(MoveError::Unreachable(read_refusal(response).await)),
-            _ => Err(MoveError::Failed(read_refusal(response).await)),
+            StatusCode::CONFLICT => Err(MoveError::InUse(read_error_message(response).await)),
+            StatusCode::SERVICE_UNAVAILABLE => Err(MoveError::Unreachable(read_error_message(response).await)),
+            _ => Err(MoveError::Failed(read_error_message(response).await)),
         }
     }
 }
 
 #[async_trait]
-impl Sources for TransportSources {
-    async fn files(&self, node: NodeId, ticket: &str, have: u64, last: bool) -> Result<(u64, Files), MoveError> {
+impl SourceClient for TransportSources {
+    async fn files(&self, node: NodeId, ticket: &str, have: u64, last: bool) -> Result<(u64, TarStream), MoveError> {
         let response =
             self.request(node, format!("/shoal/moves/{ticket}/files?have={have}&last={}", u8::from(last))).await?;
         let copy = response.headers().get(COPY_HEADER).and_then(|copy| copy.to_str().ok()?.parse().ok());
@@ -51,7 +51,7 @@ impl Sources for TransportSources {
         Ok((copy, response.into_body().into_data_stream().map_err(io::Error::other).boxed()))
     }
 
-    async fn give(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
+    async fn hand_over(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
         self.request(node, format!("/shoal/moves/{ticket}/give")).await.map(drop)
     }
 

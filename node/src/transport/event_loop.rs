@@ -13,10 +13,10 @@ use libp2p::core::upgrade::Version;
 use libp2p::core::{ConnectedPoint, Transport};
 use libp2p::swarm::{self, ConnectionId, NetworkBehaviour, Stream, StreamProtocol, Swarm};
 use libp2p::{PeerId, connection_limits, noise, tcp, yamux};
-use shoal_control::dialer::{Dialer, HANDSHAKE_MAX, REACH_MAX};
+use shoal_control::dialer::{DIAL_TIMEOUT, Dialer, HANDSHAKE_TIMEOUT};
 use shoal_control::quota::Limits;
 use shoal_identity::{Certificate, NodeKey};
-use shoal_network::room::{Place, Room};
+use shoal_network::fair_semaphore::{FairSemaphore, Permit};
 use shoal_protocol::{Level, NodeId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -45,7 +45,7 @@ use connection::{Connection, State};
 use dial::Dial;
 
 /// Time that a connecting node has to complete the handshake or to begin to join.
-const ADMISSION_TIMEOUT: Duration = HANDSHAKE_MAX;
+const ADMISSION_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 
 /// Maximum number of a connection's streams whose protocol is being negotiated. More are reset.
 const NEGOTIATING_MAX: usize = 64;
@@ -122,8 +122,8 @@ struct EventLoop {
     swarm: Swarm<Behaviour>,
     shared: Arc<SharedState>,
     events: mpsc::Sender<TransportEvent>,
-    outbox: VecDeque<(TransportEvent, Place<NodeId>)>,
-    outbox_limit: Room<NodeId>,
+    outbox: VecDeque<(TransportEvent, Permit<NodeId>)>,
+    outbox_limit: FairSemaphore<NodeId>,
     task_events: mpsc::Sender<TaskEvent>,
     connections: BTreeMap<ConnectionId, Connection>,
     dialling: BTreeMap<ConnectionId, (SocketAddr, Dial)>,
@@ -138,8 +138,8 @@ struct EventLoop {
     /// For each node, the reader of its newest link until that has delivered its last event.
     readers: BTreeMap<NodeId, JoinHandle<bool>>,
     limiter: RateLimiter,
-    joins: Room<IpAddr>,
-    secrets: Room<NodeId>,
+    joins: FairSemaphore<IpAddr>,
+    secrets: FairSemaphore<NodeId>,
     refusals: BTreeMap<SocketAddr, (String, Instant)>,
     /// Members that have no protocol in common with this node, each with its incarnation.
     incompatible: BTreeMap<NodeId, u64>,
@@ -174,7 +174,7 @@ pub(super) fn start(
         shared: shared.clone(),
         events,
         outbox: VecDeque::new(),
-        outbox_limit: Room::new(OUTBOX),
+        outbox_limit: FairSemaphore::new(OUTBOX),
         task_events,
         connections: BTreeMap::new(),
         dialling: BTreeMap::new(),
@@ -185,8 +185,8 @@ pub(super) fn start(
         started: Instant::now(),
         readers: BTreeMap::new(),
         limiter: RateLimiter::default(),
-        joins: Room::new(JOINS),
-        secrets: Room::new(SECRETS),
+        joins: FairSemaphore::new(JOINS),
+        secrets: FairSemaphore::new(SECRETS),
         refusals: BTreeMap::new(),
         incompatible: BTreeMap::new(),
         last_warning: None,
@@ -203,12 +203,12 @@ pub(super) fn build_swarm(key: &NodeKey) -> Result<Swarm<Behaviour>, TransportEr
     let mut yamux = yamux::Config::default();
     yamux.set_max_num_streams(YAMUX_STREAMS_MAX);
     let tcp = tcp::tokio::Transport::new(tcp::Config::new().nodelay(true));
-    let transport = TransportTimeout::with_outgoing_timeout(tcp, REACH_MAX)
+    let transport = TransportTimeout::with_outgoing_timeout(tcp, DIAL_TIMEOUT)
         .and_then(dial::wait_for_first_bytes)
         .upgrade(Version::V1Lazy)
         .authenticate(noise)
         .multiplex(yamux)
-        .timeout(HANDSHAKE_MAX)
+        .timeout(HANDSHAKE_TIMEOUT)
         .boxed();
     let limits = connection_limits::ConnectionLimits::default()
         .with_max_pending_outgoing(Some(DIALS_MAX))
@@ -354,20 +354,20 @@ impl EventLoop {
     fn on_change(&mut self) {
         let changes = self.shared.take_changes();
         if let Some(far) = changes.far {
-            self.dialer.set_far(far);
+            self.dialer.set_on_demand(far);
         }
         if let Some(peers) = changes.peers {
             let addresses = peers.values().flatten().map(SocketAddr::ip);
             self.swarm.behaviour_mut().handshakes.set_members(addresses);
             let now = self.time();
             let shared = &self.shared;
-            self.dialer.set(peers, |node| shared.link(node).is_some(), now);
+            self.dialer.set_members(peers, |node| shared.link(node).is_some(), now);
         }
         for address in changes.dials {
             self.dial_seed(address);
         }
         if changes.retry {
-            self.dialer.try_again(self.time());
+            self.dialer.reset_backoff(self.time());
         }
         if changes.recheck_admission {
             self.check_admissions();
@@ -401,7 +401,8 @@ impl EventLoop {
         let now = (self.shared.clock)();
         let lowest = admission.level();
         let is_admitted = |certificate: &Certificate| {
-            !admission.banned.contains(&certificate.node) && trust.is_some_and(|trust| trust.fits(certificate, now))
+            !admission.banned.contains(&certificate.node)
+                && trust.is_some_and(|trust| trust.still_admits(certificate, now))
         };
         let mut rejected = Vec::new();
         for (id, connection) in &self.connections {
@@ -420,7 +421,7 @@ impl EventLoop {
 
     fn next_timer(&self) -> Instant {
         let deadlines = self.connections.values().filter_map(|connection| connection.deadline);
-        let unused_check = self.dialer.has_far().then_some(self.unused_check);
+        let unused_check = self.dialer.has_on_demand().then_some(self.unused_check);
         deadlines.chain(self.next_dial()).chain(unused_check).fold(self.expiry_check, Instant::min)
     }
 
@@ -454,7 +455,7 @@ impl EventLoop {
 
     /// Queues an event for the owner, or drops it if `cause` has exceeded its share of the queue.
     fn emit(&mut self, cause: NodeId, event: TransportEvent) {
-        if let Some(permit) = self.outbox_limit.try_take(cause) {
+        if let Some(permit) = self.outbox_limit.try_acquire(cause) {
             self.outbox.push_back((event, permit));
         }
     }

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use shoal_control::dialer::HANDSHAKE_MAX;
+use shoal_control::dialer::HANDSHAKE_TIMEOUT;
 use shoal_identity::Certificate;
 use tokio::time::timeout;
 
@@ -43,7 +43,7 @@ pub(super) async fn initiate(
         wire::write(stream, &Hello { purpose, introduction }).await?;
         wire::read::<HelloReply>(stream).await
     };
-    match timeout(HANDSHAKE_MAX, exchange).await {
+    match timeout(HANDSHAKE_TIMEOUT, exchange).await {
         Err(_) => Outcome::Failed(io::ErrorKind::TimedOut.into()),
         Ok(Err(error)) => Outcome::Failed(error),
         Ok(Ok(HelloReply::Refused(reason, certificate))) => {
@@ -68,7 +68,7 @@ pub(super) async fn read_hello(
     public_key: &[u8; 32],
     stream: &mut PeerStream,
 ) -> io::Result<(Purpose, Result<Peer, Refusal>)> {
-    let hello: Hello = timeout(HANDSHAKE_MAX, wire::read(stream)).await??;
+    let hello: Hello = timeout(HANDSHAKE_TIMEOUT, wire::read(stream)).await??;
     let theirs = hello.introduction;
     let peer = shared.admit(&theirs.certificate, public_key).map(|certificate| Peer {
         certificate,

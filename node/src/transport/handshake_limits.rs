@@ -16,10 +16,10 @@ use libp2p::swarm::{
     ConnectionDenied, ConnectionId, FromSwarm, ListenFailure, NetworkBehaviour, THandlerInEvent, ToSwarm, dummy,
 };
 use libp2p::{Multiaddr, PeerId};
-use shoal_control::connections::network;
+use shoal_control::connections::client_key;
 use shoal_control::quota::Limits;
 use shoal_control::token_bucket::TokenBucket;
-use shoal_network::room::{Place, Room};
+use shoal_network::fair_semaphore::{FairSemaphore, Permit};
 use shoal_protocol::Time;
 
 use super::multiaddr::socket_address;
@@ -52,7 +52,7 @@ pub(super) fn choose_victim<K: Copy>(unadmitted: &[Unadmitted<K>], is_member: im
     if unadmitted.len() <= UNADMITTED_MAX {
         return None;
     }
-    let count = |source| unadmitted.iter().filter(|other| network(other.source) == network(source)).count();
+    let count = |source| unadmitted.iter().filter(|other| client_key(other.source) == client_key(source)).count();
     let first = unadmitted.iter().min_by_key(|one| (Reverse(count(one.source)), is_member(one.source), one.is_joining));
     first.map(|one| one.id)
 }
@@ -60,9 +60,9 @@ pub(super) fn choose_victim<K: Copy>(unadmitted: &[Unadmitted<K>], is_member: im
 /// A libp2p behaviour that refuses connections while too many handshakes are unfinished.
 #[derive(Debug)]
 pub(super) struct HandshakeLimits {
-    pending: BTreeMap<ConnectionId, Place<IpAddr>>,
-    other_permits: Room<IpAddr>,
-    member_permits: Room<IpAddr>,
+    pending: BTreeMap<ConnectionId, Permit<IpAddr>>,
+    other_permits: FairSemaphore<IpAddr>,
+    member_permits: FairSemaphore<IpAddr>,
     members: BTreeSet<IpAddr>,
     /// The rate limit for members' handshakes. Successful ones are refunded.
     member_rate: TokenBucket,
@@ -75,8 +75,8 @@ impl Default for HandshakeLimits {
         let member_rate = TokenBucket::new(MEMBER_RATE.0, MEMBER_RATE.1);
         Self {
             pending: BTreeMap::new(),
-            other_permits: Room::new(HANDSHAKES),
-            member_permits: Room::new(HANDSHAKES),
+            other_permits: FairSemaphore::new(HANDSHAKES),
+            member_permits: FairSemaphore::new(HANDSHAKES),
             members: BTreeSet::new(),
             member_rate,
             started: Instant::now(),
@@ -92,12 +92,12 @@ struct TooMany;
 impl HandshakeLimits {
     /// Replaces the addresses of members.
     pub(super) fn set_members(&mut self, addresses: impl Iterator<Item = IpAddr>) {
-        self.members = addresses.map(network).collect();
+        self.members = addresses.map(client_key).collect();
     }
 
     /// Returns true if a member has this address.
     pub(super) fn is_member(&self, source: IpAddr) -> bool {
-        self.members.contains(&network(source))
+        self.members.contains(&client_key(source))
     }
 
     /// Notes that a connection from this address has become a link.
@@ -108,10 +108,10 @@ impl HandshakeLimits {
     }
 
     fn try_start(&mut self, id: ConnectionId, source: IpAddr) -> Result<(), TooMany> {
-        let source = network(source);
+        let source = client_key(source);
         let is_member = self.members.contains(&source);
         let permits = if is_member { &self.member_permits } else { &self.other_permits };
-        let permit = permits.try_take(source).ok_or(TooMany)?;
+        let permit = permits.try_acquire(source).ok_or(TooMany)?;
         if is_member && !self.member_rate.take(Time(0) + self.started.elapsed()) {
             return Err(TooMany);
         }
@@ -201,17 +201,17 @@ mod tests {
     }
 
     #[test]
-    fn handshakes_of_strangers_leave_places_for_members() {
+    fn handshakes_of_other_hosts_cannot_starve_members() {
         let mut handshakes = HandshakeLimits::default();
         handshakes.set_members([IpAddr::from(MEMBER)].into_iter());
         let mut ids = (0..).map(ConnectionId::new_unchecked);
         let mut begin = |source: [u8; 4], count: usize| {
             (0..count).filter(|_| handshakes.try_start(ids.next().unwrap(), source.into()).is_ok()).count()
         };
-        assert_eq!(begin([10, 9, 9, 9], 400), HANDSHAKES.each);
+        assert_eq!(begin([10, 9, 9, 9], 400), HANDSHAKES.per_source);
         assert_eq!(begin([10, 1, 0, 1], 1), 1, "another address has its share");
         assert_eq!((2..200).map(|last| begin([10, 1, 0, last], 1)).sum::<usize>(), HANDSHAKES.total - 33);
-        assert_eq!(begin(MEMBER, 400), HANDSHAKES.each);
+        assert_eq!(begin(MEMBER, 400), HANDSHAKES.per_source);
     }
 
     #[test]

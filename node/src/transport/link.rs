@@ -359,9 +359,9 @@ fn take_message(buffer: &mut BytesMut) -> Result<Option<Received>, String> {
         buffer.advance(LENGTH_BYTES);
         if length > 0 {
             let frame = buffer.split_to(length);
-            return match codec::decode_known(&frame) {
+            return match codec::decode_lenient(&frame) {
                 Ok(message) => Ok(Some(Received::Known(message))),
-                Err(CodecError::Unknown { number }) => Ok(Some(Received::Unknown(number))),
+                Err(CodecError::UnknownVariant { number }) => Ok(Some(Received::Unknown(number))),
                 Err(error) => Err(error.to_string()),
             };
         }

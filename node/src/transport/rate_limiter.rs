@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use shoal_control::connections::network;
+use shoal_control::connections::client_key;
 use shoal_control::token_bucket::TokenBucket;
 use shoal_protocol::Time;
 
@@ -31,7 +31,7 @@ pub(super) struct RateLimiter {
 impl RateLimiter {
     /// Counts an attempt and returns true if it is allowed.
     pub(super) fn allow(&mut self, source: IpAddr, now: Instant) -> bool {
-        let source = network(source);
+        let source = client_key(source);
         let now = Time(0) + now.duration_since(*self.origin.get_or_insert(now));
         if self.buckets.len() >= ADDRESSES_MAX
             && !self.buckets.contains_key(&source)
@@ -44,7 +44,7 @@ impl RateLimiter {
 
     /// Refunds an attempt that turned out to be legitimate.
     pub(super) fn refund(&mut self, source: IpAddr) {
-        if let Some(bucket) = self.buckets.get_mut(&network(source)) {
+        if let Some(bucket) = self.buckets.get_mut(&client_key(source)) {
             bucket.refund();
         }
     }
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stranger_with_many_addresses_keeps_no_node_from_joining() {
+    fn an_attacker_with_many_addresses_keeps_no_node_from_joining() {
         let start = Instant::now();
         let mut limiter = RateLimiter::default();
         let in_one_network = |host: u64| IpAddr::V6((0x2001_0db8_u128 << 96 | u128::from(host)).into());

@@ -7,8 +7,8 @@
 use std::io;
 
 use serde::{Deserialize, Serialize};
-use shoal_control::core::Withheld;
-use shoal_network::room::Room;
+use shoal_control::core::AccessError;
+use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::codec::FRAME_BYTES_MAX;
 use shoal_protocol::token::Role;
 use shoal_protocol::{NodeId, ObjectId, TaskId};
@@ -24,7 +24,7 @@ use super::{TransportEvent, TransportHandle, request_decision};
 
 /// Identifies data that only managers can decrypt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Hidden {
+pub enum SecretKind {
     /// The data of a user's secret.
     Secret(ObjectId),
     /// The registry credentials of the task's service. The answer is empty if it has none.
@@ -39,12 +39,17 @@ pub enum SecretError {
     Unreachable(#[from] io::Error),
     /// The manager withheld the secret.
     #[error(transparent)]
-    Withheld(#[from] Withheld),
+    Withheld(#[from] AccessError),
 }
 
 impl TransportHandle {
     /// Asks a linked manager for a secret or credentials that a task of this node needs.
-    pub async fn secret(&self, manager: NodeId, task: TaskId, what: Hidden) -> Result<Zeroizing<Vec<u8>>, SecretError> {
+    pub async fn secret(
+        &self,
+        manager: NodeId,
+        task: TaskId,
+        what: SecretKind,
+    ) -> Result<Zeroizing<Vec<u8>>, SecretError> {
         let mut stream = self.open(manager, protocols::SECRET).await?;
         let exchange = async {
             wire::write(&mut stream, &SecretRequest { task, what }).await?;
@@ -52,8 +57,8 @@ impl TransportHandle {
         };
         match timeout(HELLO_TIMEOUT * 2, exchange).await.map_err(io::Error::from)?? {
             SecretResponse::Secret(bytes) => Ok(Zeroizing::new(bytes)),
-            SecretResponse::NotYet(reason) => Err(Withheld::NotYet(reason).into()),
-            SecretResponse::Refused(reason) => Err(Withheld::Refused(reason).into()),
+            SecretResponse::NotYet(reason) => Err(AccessError::NotYet(reason).into()),
+            SecretResponse::Refused(reason) => Err(AccessError::Refused(reason).into()),
         }
     }
 }
@@ -63,11 +68,11 @@ pub(super) async fn serve(
     shared: &SharedState,
     from: NodeId,
     events: &mpsc::Sender<TransportEvent>,
-    limit: &Room<NodeId>,
+    limit: &FairSemaphore<NodeId>,
     stream: &mut PeerStream,
 ) -> io::Result<()> {
     let SecretRequest { task, what } = timeout(HELLO_TIMEOUT, wire::read(stream)).await??;
-    let not_yet = |reason: &str| Err(Withheld::NotYet(reason.to_owned()));
+    let not_yet = |reason: &str| Err(AccessError::NotYet(reason.to_owned()));
     // Held until the answer is sent, which bounds the number of opened secrets in memory.
     let permit = timeout(HELLO_TIMEOUT, limit.acquire(from)).await;
     let decision = match permit {
@@ -84,8 +89,8 @@ pub(super) async fn serve(
     };
     let answer = match decision {
         Ok(mut bytes) => SecretResponse::Secret(std::mem::take(&mut *bytes)),
-        Err(Withheld::NotYet(reason)) => SecretResponse::NotYet(reason),
-        Err(Withheld::Refused(reason)) => SecretResponse::Refused(reason),
+        Err(AccessError::NotYet(reason)) => SecretResponse::NotYet(reason),
+        Err(AccessError::Refused(reason)) => SecretResponse::Refused(reason),
     };
     let written = timeout(HELLO_TIMEOUT, wire::write(stream, &answer)).await;
     if let SecretResponse::Secret(bytes) = answer {

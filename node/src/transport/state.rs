@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use shoal_control::core::Trust as ReplicatedTrust;
 use shoal_identity::{Certificate, Membership, Trust};
-use shoal_network::room::Room;
+use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::{Level, NodeId, WallTime};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -31,9 +31,9 @@ pub(super) struct SharedState {
     pub(super) closing: CancellationToken,
     pub(super) changed: Notify,
     /// The streams that this node has opened to others.
-    pub(super) opened: Room<NodeId>,
+    pub(super) opened: FairSemaphore<NodeId>,
     /// The streams that others have opened to this node.
-    pub(super) accepted: Room<NodeId>,
+    pub(super) accepted: FairSemaphore<NodeId>,
     links: RwLock<BTreeMap<NodeId, Arc<Link>>>,
     admission: RwLock<Admission>,
     pending: Mutex<PendingChanges>,
@@ -74,14 +74,14 @@ impl Admission {
 
     /// Replaces this node's membership.
     pub(super) fn set_membership(&mut self, membership: Option<Membership>) -> Result<(), TransportError> {
-        self.trust = membership.as_ref().map(|own| Trust::with(own, &self.replicated)).transpose()?;
+        self.trust = membership.as_ref().map(|own| Trust::from_state(own, &self.replicated)).transpose()?;
         self.membership = membership;
         Ok(())
     }
 
     /// Replaces the roots and members of the replicated state.
     pub(super) fn set_replicated(&mut self, replicated: ReplicatedTrust) -> Result<(), TransportError> {
-        self.trust = self.membership.as_ref().map(|own| Trust::with(own, &replicated)).transpose()?;
+        self.trust = self.membership.as_ref().map(|own| Trust::from_state(own, &replicated)).transpose()?;
         self.replicated = replicated;
         Ok(())
     }
@@ -115,8 +115,8 @@ impl SharedState {
             clock,
             closing: CancellationToken::new(),
             changed: Notify::new(),
-            opened: Room::new(STREAMS),
-            accepted: Room::new(STREAMS),
+            opened: FairSemaphore::new(STREAMS),
+            accepted: FairSemaphore::new(STREAMS),
             links: RwLock::default(),
             admission: RwLock::new(admission),
             pending: Mutex::default(),

@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 use std::{fmt, io};
 
 use libp2p::swarm::Stream;
-use shoal_network::room::Place;
+use shoal_network::fair_semaphore::Permit;
 use shoal_protocol::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::compat::FuturesAsyncReadCompatExt;
@@ -19,7 +19,7 @@ use super::framing::Framed;
 pub struct PeerStream {
     inner: Box<dyn Duplex>,
     gone: CancellationToken,
-    _permit: Option<Place<NodeId>>,
+    _permit: Option<Permit<NodeId>>,
 }
 
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -34,7 +34,7 @@ impl PeerStream {
 
     /// Returns a stream that fails once `ended` is cancelled. Without that, streams of a dead connection would hang:
     /// libp2p tries to send what is left before it closes the connection, which may take minutes to fail.
-    pub(super) fn on_link(stream: Stream, ended: CancellationToken, permit: Place<NodeId>, is_framed: bool) -> Self {
+    pub(super) fn on_link(stream: Stream, ended: CancellationToken, permit: Permit<NodeId>, is_framed: bool) -> Self {
         let stream = Cancellable::new(stream.compat(), ended);
         let gone = CancellationToken::new();
         let inner: Box<dyn Duplex> =

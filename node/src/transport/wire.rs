@@ -16,7 +16,7 @@ use shoal_protocol::token::JoinSecret;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use zeroize::Zeroizing;
 
-use super::{Hidden, JoinRefusal, JoinReply, Refusal, Renewed};
+use super::{JoinRefusal, JoinReply, Refusal, Renewed, SecretKind};
 
 /// Size of the length before each frame.
 pub(super) const LENGTH_BYTES: usize = 4;
@@ -116,7 +116,7 @@ pub(crate) struct SecretRequest {
     /// The task, which must run on the asking node.
     pub(super) task: TaskId,
     /// The data that the task needs.
-    pub(super) what: Hidden,
+    pub(super) what: SecretKind,
 }
 
 /// The answer of a manager. It has no `Debug`, so that secrets are not logged by accident.
@@ -154,7 +154,7 @@ pub(super) async fn read_at_most<T: DeserializeOwned>(
     }
     let mut frame = Zeroizing::new(vec![0; length]);
     stream.read_exact(&mut frame).await?;
-    codec::decode_known(&frame).map_err(|error| invalid(error.to_string()))
+    codec::decode_lenient(&frame).map_err(|error| invalid(error.to_string()))
 }
 
 /// Returns the length of a frame as it is written before the frame.

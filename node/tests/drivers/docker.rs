@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use shoal_containers::conformance::{self, TestImage, test_node};
 use shoal_containers::docker::{DockerConfig, DockerDriver};
-use shoal_containers::driver::files::{KnownFiles, TaskFiles};
+use shoal_containers::driver::secrets::{StaticFiles, TaskFiles};
 use shoal_containers::driver::{Driver, DriverError};
 use shoal_control::overlay::Attachment;
 use shoal_control::task::plan::{LABEL_CLUSTER, container_plan};
 use shoal_control::task::{
-    ContainerPlan, DriverCall, DriverReport, Farewell, FoundState, NodeIdentity, ServiceAnnotations, Wanted,
+    Assignment, ContainerPlan, DriverCall, DriverReport, FoundState, NodeIdentity, PreStop, ServiceAnnotations,
 };
 use shoal_network::overlay::{Overlay, OverlayMetrics};
 use shoal_node::agent::Agent;
@@ -72,7 +72,7 @@ fn plan(node: &NodeIdentity, image: &TestImage, number: u128, host_port: u16) ->
         publish_mode: PublishMode::Host,
         ..PortConfig::default()
     };
-    let wanted = Wanted {
+    let wanted = Assignment {
         service: ServiceId(number),
         slot: SlotName::Node(node.id),
         desired: TaskState::Running,
@@ -240,7 +240,7 @@ async fn an_end_is_seen_across_a_restart_of_the_engine() -> anyhow::Result<()> {
     let task = plan.task;
 
     let (sender, mut reports) = mpsc::channel(8);
-    let files = TaskFiles::new(node.id, Arc::new(KnownFiles::default()));
+    let files = TaskFiles::new(node.id, Arc::new(StaticFiles::default()));
     let agent = Agent::spawn(driver, files, None, Arc::default(), sender);
     agent.call(task, DriverCall::Prepare(Box::new(plan)));
     agent.call(task, DriverCall::Start(task));
@@ -256,7 +256,7 @@ async fn an_end_is_seen_across_a_restart_of_the_engine() -> anyhow::Result<()> {
         report = next().await?; // the daemon saw that the process is gone before the engine answered
     }
     ensure!(matches!(report, DriverReport::Exited { .. }), "{report:?}");
-    agent.call(task, DriverCall::Stop { task, grace: Duration::from_secs(1), farewell: Farewell::default() });
+    agent.call(task, DriverCall::Stop { task, grace: Duration::from_secs(1), pre_stop: PreStop::default() });
     agent.call(task, DriverCall::Remove(task));
     ensure!(next().await? == DriverReport::Stopped);
     ensure!(next().await? == DriverReport::Removed);

@@ -86,7 +86,7 @@ impl Node {
     }
 
     async fn open(&self) -> anyhow::Result<EmbeddedDriver> {
-        Ok(EmbeddedDriver::open_alone(self.config()).await?)
+        Ok(EmbeddedDriver::open_with_new_storage(self.config()).await?)
     }
 
     fn config(&self) -> EmbeddedConfig {
@@ -388,7 +388,9 @@ fn a_container_that_writes_too_much_is_ended_and_its_files_are_removed() {
     isolated(async {
         let (node, driver) = Node::new().await?;
         drop(driver);
-        let driver = EmbeddedDriver::open_alone(EmbeddedConfig { write_limit_bytes: 4 << 20, ..node.config() }).await?;
+        let driver =
+            EmbeddedDriver::open_with_new_storage(EmbeddedConfig { write_limit_bytes: 4 << 20, ..node.config() })
+                .await?;
         let write = |file: &str| format!("busybox dd if=/dev/zero of={file} bs=1M count=5; busybox sleep 1000");
         let mut modest = node.plan(1, &write("/data/file"));
         let greedy = node.plan(2, &write("/file"));
@@ -473,7 +475,7 @@ fn resource_limits_are_enforced() {
         ensure!(lines.iter().any(|line| line.contains("can't fork")), "{lines:?}");
 
         drop(driver);
-        let driver = EmbeddedDriver::open_alone(EmbeddedConfig { processes: 7, ..node.config() }).await?;
+        let driver = EmbeddedDriver::open_with_new_storage(EmbeddedConfig { processes: 7, ..node.config() }).await?;
         for (number, own, want) in [(4, 0, "7"), (5, 9, "9")] {
             let mut plan = node.plan(number, "cat /sys/fs/cgroup/pids/pids.max || cat /sys/fs/cgroup/pids.max");
             plan.limits.pids = own;
@@ -552,7 +554,7 @@ fn leftovers_of_another_node_or_a_crash_are_removed() {
         let state = node.state(&plan)?;
         let mut config = node.config();
         config.cluster = shoal_protocol::ClusterId(1);
-        let driver = EmbeddedDriver::open_alone(config).await?;
+        let driver = EmbeddedDriver::open_with_new_storage(config).await?;
         ensure!(driver.list().await?.is_empty());
         ensure!(!state.container.is_alive()?, "a container of another cluster still runs");
         node.close(driver).await
@@ -579,7 +581,7 @@ fn without_root_it_names_the_other_driver() {
                 processes: 0,
                 write_limit_bytes: 0,
             };
-            EmbeddedDriver::open_alone(config).await.err().map(|error| error.to_string())
+            EmbeddedDriver::open_with_new_storage(config).await.err().map(|error| error.to_string())
         })
     });
     let error = run.join().unwrap().expect("refused");

@@ -83,7 +83,7 @@ impl Drivers {
         };
         Ok(Self {
             engine: DockerDriver::connect(docker).await?,
-            own: EmbeddedDriver::open_alone(embedded).await?,
+            own: EmbeddedDriver::open_with_new_storage(embedded).await?,
             node,
         })
     }

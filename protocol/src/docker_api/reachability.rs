@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// The tasks that one node reaches.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub struct NodeReach {
+pub struct NodeReachability {
     /// Identifier of the node.
     #[serde(rename = "ID")]
     pub id: String,
@@ -14,13 +14,13 @@ pub struct NodeReach {
     /// The reason why the node did not answer; empty if it did.
     pub error: String,
     /// The tasks that containers on the node find by name.
-    pub tasks: Vec<TaskReach>,
+    pub tasks: Vec<TaskReachability>,
 }
 
 /// The result of one node's attempt to reach one task.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub struct TaskReach {
+pub struct TaskReachability {
     /// Name of the network.
     pub network: String,
     /// Name of the task.

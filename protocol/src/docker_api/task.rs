@@ -46,7 +46,7 @@ pub struct Task {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job_iteration: Option<Version>,
     /// Networks and addresses of the task.
-    pub networks_attachments: Vec<NetworkPlace>,
+    pub networks_attachments: Vec<TaskNetworkAttachment>,
     /// Generic resources assigned to the task.
     #[serde(skip_serializing_if = "is_zero")]
     pub generic_resources: Vec<GenericResource>,
@@ -65,9 +65,9 @@ impl Task {
 /// A task's attachment to a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub struct NetworkPlace {
+pub struct TaskNetworkAttachment {
     /// The network that the task is attached to.
-    pub network: NetworkOfTask,
+    pub network: TaskNetwork,
     /// Addresses of the task in the network, with prefix lengths.
     pub addresses: Vec<String>,
 }
@@ -75,7 +75,7 @@ pub struct NetworkPlace {
 /// A network in the form in which tasks show it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub struct NetworkOfTask {
+pub struct TaskNetwork {
     /// Identifier of the network.
     #[serde(rename = "ID")]
     pub id: String,
@@ -86,13 +86,13 @@ pub struct NetworkOfTask {
     /// Time of the last write.
     pub updated_at: String,
     /// The part that the user writes.
-    pub spec: NetworkOfTaskSpec,
+    pub spec: TaskNetworkSpec,
 }
 
 /// A network's spec in the form in which tasks show it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub struct NetworkOfTaskSpec {
+pub struct TaskNetworkSpec {
     /// Name of the network.
     pub name: String,
     /// Labels that users set.

@@ -16,13 +16,13 @@ pub struct NodeVolumes {
     /// The reason why the node did not answer; empty if it did.
     pub error: String,
     /// Volumes of the node, ordered by name.
-    pub volumes: Vec<PlacedVolume>,
+    pub volumes: Vec<NodeVolume>,
 }
 
 /// A volume on one node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub struct PlacedVolume {
+pub struct NodeVolume {
     /// Name of the volume.
     pub name: String,
     /// Labels of the volume.
@@ -60,7 +60,7 @@ pub struct MoveProgress {
 
 impl MoveProgress {
     /// Returns true once the move or the copy has ended, whether it succeeded or failed.
-    pub fn is_over(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         matches!(&*self.stage, "moved" | "ready" | "failed")
     }
 }

@@ -14,7 +14,7 @@ use super::{JsonError, VariantName};
 
 /// The fields of a type and of all types within it, with their zero values.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Zeros {
+pub struct ZeroValues {
     /// Zero values, by the name of the field that holds the object (empty at the top) and the field's own name.
     fields: BTreeMap<(&'static str, &'static str), Value>,
     /// Names of the fields that hold maps, whose keys the user chooses.
@@ -23,7 +23,7 @@ pub struct Zeros {
     opaque: BTreeSet<(&'static str, &'static str)>,
 }
 
-impl Zeros {
+impl ZeroValues {
     /// Returns the fields of a type. If the type cannot be read from nothing, some fields are missing.
     pub fn of_type<T: DeserializeOwned>() -> Self {
         let mut zeros = Self::default();
@@ -59,7 +59,7 @@ struct Probe<'a> {
     parent: &'static str,
     /// Name of the field that is read.
     name: &'static str,
-    zeros: &'a mut Zeros,
+    zeros: &'a mut ZeroValues,
     zero: &'a mut Value,
 }
 
@@ -159,7 +159,7 @@ struct AllFields<'a> {
     parent: &'static str,
     fields: std::slice::Iter<'static, &'static str>,
     next: &'static str,
-    zeros: &'a mut Zeros,
+    zeros: &'a mut ZeroValues,
 }
 
 impl<'de> MapAccess<'de> for AllFields<'_> {
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn zero_values_cover_all_fields_of_a_type() {
-        let zeros = Zeros::of_type::<Service>();
+        let zeros = ZeroValues::of_type::<Service>();
         for (parent, name, want) in [
             ("", "ID", Some(json!(""))),
             ("", "UpdateStatus", Some(json!(null))),

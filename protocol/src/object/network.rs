@@ -196,7 +196,7 @@ impl NetworkRequest {
     /// Returns the IPv6 block of the network with this identifier; `None` if the network has no IPv6.
     pub fn ipv6(&self, id: ObjectId) -> Option<Ipv6Subnet> {
         let named = self.ipam.config.iter().find_map(|config| config.subnet.parse().ok());
-        self.enable_ipv6.then(|| named.unwrap_or_else(|| Ipv6Subnet::of_network(id)))
+        self.enable_ipv6.then(|| named.unwrap_or_else(|| Ipv6Subnet::default_for(id)))
     }
 
     /// Returns the MTU that the user chose, in bytes.
@@ -273,7 +273,7 @@ fn check_ipv6(request: &NetworkRequest) -> Result<(), SpecError> {
     for (is_given, what) in [
         (configs.next().is_some(), "several IPv6 subnets in a network are"),
         (!ip_range.is_empty(), "the IPRange of an IPv6 subnet is"),
-        (auxiliary_addresses.is_given, "AuxiliaryAddresses of a subnet is"),
+        (auxiliary_addresses.is_set, "AuxiliaryAddresses of a subnet is"),
     ] {
         if is_given {
             return unsupported(what);
@@ -288,7 +288,7 @@ fn check_ipv6(request: &NetworkRequest) -> Result<(), SpecError> {
     if !(0x0100..0xfe80).contains(&block.first().segments()[0]) {
         return invalid(format!("invalid subnet: {block} has no addresses for containers"));
     }
-    if !gateway.is_empty() && !gateway.parse().is_ok_and(|gateway| block.holds(gateway)) {
+    if !gateway.is_empty() && !gateway.parse().is_ok_and(|gateway| block.contains(gateway)) {
         return invalid(format!("no matching subnet for gateway {gateway}"));
     }
     Ok(())
@@ -320,7 +320,7 @@ fn read_ipam(ipam: &Ipam) -> Result<Vec<Block>, SpecError> {
 
 fn read_block(config: &IpamConfig) -> Result<Block, SpecError> {
     let IpamConfig { subnet, ip_range: range, gateway, auxiliary_addresses } = config;
-    if auxiliary_addresses.is_given {
+    if auxiliary_addresses.is_set {
         return unsupported("AuxiliaryAddresses of a subnet is");
     }
     let block = |what: &str, text: &str| {
@@ -343,7 +343,7 @@ fn read_block(config: &IpamConfig) -> Result<Block, SpecError> {
             text.parse().map_err(|_| SpecError::Invalid(format!("invalid gateway: '{text}' is not an IPv4 address")))?
         }
     };
-    if !subnet.holds(gateway) {
+    if !subnet.contains(gateway) {
         return invalid(format!("no matching subnet for gateway {gateway}"));
     }
     Ok(Block { subnet, range, gateway })
@@ -439,7 +439,7 @@ mod tests {
             let request = NetworkRequest::read(&format!("{{{}}}", &more[1..])).unwrap();
             Ok::<_, String>((spec, request.ipv6(ObjectId(1)).unwrap().to_string()))
         };
-        let derived = Ipv6Subnet::of_network(ObjectId(1)).to_string();
+        let derived = Ipv6Subnet::default_for(ObjectId(1)).to_string();
         let named = "fd00:1::/64".to_owned();
         let invalid = |text: &str| Err(text.to_owned());
         for (config, want) in [

@@ -124,7 +124,7 @@ pub struct EncryptionConfig {
 
 impl ClusterSpec {
     /// Returns the settings that Swarm shows for a new cluster. Source: Docker Engine 20.10, as captured.
-    pub fn of_swarm() -> Self {
+    pub fn swarm_default() -> Self {
         let raft = Raft {
             snapshot_interval: 10_000,
             keep_old_snapshots: Some(0),
@@ -150,8 +150,8 @@ impl ClusterSpec {
         }
         let ca = &self.ca_config;
         for (is_given, what) in [
-            (ca.external_cas.is_given, "an external CA (--external-ca) is"),
-            (ca.signing_ca_cert.is_given || ca.signing_ca_key.is_given, "a custom root CA (--ca-cert, --ca-key) is"),
+            (ca.external_cas.is_set, "an external CA (--external-ca) is"),
+            (ca.signing_ca_cert.is_set || ca.signing_ca_key.is_set, "a custom root CA (--ca-cert, --ca-key) is"),
             (self.task_defaults.log_driver.is_some(), "a log driver for all services is"),
         ] {
             if is_given {
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn zero_values_leave_the_settings_as_they_are() {
-        let mut kept = ClusterSpec::of_swarm();
+        let mut kept = ClusterSpec::swarm_default();
         let sent =
             r#"{"Raft":{"SnapshotInterval":5000},"Labels":{"a":"b"},"Orchestration":{"TaskHistoryRetentionLimit":23}}"#;
         kept.merge(&read(sent));

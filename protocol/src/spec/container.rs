@@ -210,12 +210,12 @@ pub struct Privileges {
 
 impl Privileges {
     /// Returns true if the container may use every system call.
-    pub fn allows_all_calls(&self) -> bool {
+    pub fn is_seccomp_unconfined(&self) -> bool {
         self.seccomp.is_some_and(|seccomp| seccomp.mode == SeccompMode::Unconfined)
     }
 
     /// Returns true if AppArmor shall not confine the container.
-    pub fn is_without_app_armor(&self) -> bool {
+    pub fn is_app_armor_disabled(&self) -> bool {
         self.app_armor.is_some_and(|app_armor| app_armor.mode == AppArmorMode::Disabled)
     }
 }
@@ -354,10 +354,10 @@ pub(super) fn validate(settings: &ContainerSpec) -> Result<(), SpecError> {
         let Privileges { credential_spec, selinux_context, seccomp, app_armor: _, no_new_privileges: _ } = privileges;
         let SelinuxContext { disable: _, user, role, r#type, level } = selinux_context.unwrap_or_default();
         for (is_given, what) in [
-            (credential_spec.is_given, "credential specs are"),
-            ([user, role, r#type, level].iter().any(|part| part.is_given), "SELinux labels are"),
+            (credential_spec.is_set, "credential specs are"),
+            ([user, role, r#type, level].iter().any(|part| part.is_set), "SELinux labels are"),
             (
-                seccomp.is_some_and(|own| own.mode == SeccompMode::Custom || own.profile.is_given),
+                seccomp.is_some_and(|own| own.mode == SeccompMode::Custom || own.profile.is_set),
                 "custom seccomp profiles are",
             ),
         ] {

@@ -41,7 +41,7 @@ impl ServiceSpec {
         let is_job = spec.mode.is_job();
         if !is_job {
             for policy in [&mut spec.update_config, &mut spec.rollback_config] {
-                *policy = Some(policy.as_ref().map_or_else(UpdateConfig::of_swarm, UpdateConfig::normal));
+                *policy = Some(policy.as_ref().map_or_else(UpdateConfig::swarm_default, UpdateConfig::with_defaults));
             }
         }
         let had_policy = !spec.task_template.restart_policy.is_absent();

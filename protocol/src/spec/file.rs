@@ -155,7 +155,7 @@ pub(super) fn validate(container: &ContainerSpec) -> Result<(), SpecError> {
         }
         file.owner_and_mode()?;
     }
-    if container.configs.iter().any(|config| config.runtime.is_given) {
+    if container.configs.iter().any(|config| config.runtime.is_set) {
         return unsupported("configs that are not mounted as files are");
     }
     for (what, count) in [("secrets", container.secrets.len()), ("configs", container.configs.len())] {

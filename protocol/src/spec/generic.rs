@@ -121,7 +121,7 @@ impl GenericResources {
         for (kind, amount) in &self.0 {
             match amount {
                 Amount::Count(count) => {
-                    list.push(GenericResource::counted(kind, i64::try_from(*count).unwrap_or(i64::MAX)))
+                    list.push(GenericResource::discrete(kind, i64::try_from(*count).unwrap_or(i64::MAX)))
                 }
                 Amount::Names(names) => list.extend(names.iter().map(|name| GenericResource {
                     named_resource_spec: Some(NamedResource { kind: kind.clone(), value: name.clone() }),
@@ -165,7 +165,7 @@ impl GenericResources {
 
 impl GenericResource {
     /// Returns a number of resources of one kind.
-    pub fn counted(kind: &str, value: i64) -> Self {
+    pub fn discrete(kind: &str, value: i64) -> Self {
         let discrete_resource_spec = Some(DiscreteResource { kind: kind.to_owned(), value });
         Self { named_resource_spec: None, discrete_resource_spec }
     }
@@ -173,7 +173,7 @@ impl GenericResource {
 
 /// Returns the requested number of each kind. A request for a named resource counts as more than any node has, because
 /// only numbers can be requested, as in Docker's scheduler.
-pub fn wanted(resources: &[GenericResource]) -> BTreeMap<String, u64> {
+pub fn requested_counts(resources: &[GenericResource]) -> BTreeMap<String, u64> {
     let mut wanted: BTreeMap<String, u64> = BTreeMap::new();
     for GenericResource { named_resource_spec, discrete_resource_spec } in resources {
         let named = named_resource_spec.iter().map(|named| (&named.kind, u64::MAX));
@@ -265,10 +265,10 @@ mod tests {
             r#"[{"DiscreteResourceSpec":{"Kind":"gpu","Value":2}},{"DiscreteResourceSpec":{"Kind":"ssd","Value":0}}]"#,
         );
         assert_eq!(validate(&asked), Ok(()));
-        assert_eq!(wanted(&asked), BTreeMap::from([("gpu".to_owned(), 2)]));
+        assert_eq!(requested_counts(&asked), BTreeMap::from([("gpu".to_owned(), 2)]));
         let by_name = read(r#"[{"NamedResourceSpec":{"Kind":"gpu","Value":"a"}},{}]"#);
         assert_eq!(validate(&by_name), Ok(()));
-        assert_eq!(wanted(&by_name), BTreeMap::from([("gpu".to_owned(), u64::MAX)]), "no node has that many");
+        assert_eq!(requested_counts(&by_name), BTreeMap::from([("gpu".to_owned(), u64::MAX)]), "no node has that many");
         for (json, reason) in [
             (r#"[{"NamedResourceSpec":{"Kind":"gpu","Value":"a b"}}]"#, "is not a kind or name"),
             (r#"[{"DiscreteResourceSpec":{"Kind":"gpu","Value":-2}}]"#, "cannot ask for negative resource gpu"),

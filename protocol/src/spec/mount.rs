@@ -332,7 +332,7 @@ impl Mount {
             (bind.read_only_force_recursive, "the bind option 'readonly' is"),
             (tmpfs.options, "additional tmpfs options are"),
         ];
-        parts.into_iter().find(|(part, _)| part.is_given).map_or(Ok(()), |(_, what)| unsupported(what))
+        parts.into_iter().find(|(part, _)| part.is_set).map_or(Ok(()), |(_, what)| unsupported(what))
     }
 }
 

@@ -11,7 +11,7 @@ use crate::units::Nanos;
 pub const ON_NODE_LOSS: &str = "shoal.on-node-loss";
 
 /// Label for the time to wait for a failed node before its tasks are started elsewhere, such as `30s`.
-pub const PATIENCE: &str = "shoal.patience";
+pub const TIMEOUT_LABEL: &str = "shoal.patience";
 
 /// Label for the node on which each update starts the service's tasks, by name or identifier, if it is eligible. Does
 /// not pin them to it: a task that is replaced later starts where its data are.
@@ -25,13 +25,13 @@ pub const WAIT: &str = "wait";
 
 /// Default time to wait for a failed node if its task has data there, for a service that is rescheduled. Longer than a
 /// switch or a daemon needs to restart, shorter than a machine needs to reboot.
-pub const PATIENCE_WITH_DATA: Duration = Duration::from_secs(30);
+pub const TIMEOUT_WITH_DATA: Duration = Duration::from_secs(30);
 
 /// A service's policy for tasks whose node failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnNodeLoss {
     /// Start them on other nodes after this time. `None` depends on whether they have data on the node: see
-    /// [`PATIENCE_WITH_DATA`].
+    /// [`TIMEOUT_WITH_DATA`].
     Reschedule(Option<Duration>),
     /// Wait for the node.
     Wait,
@@ -43,13 +43,14 @@ impl OnNodeLoss {
     /// Reads the policy from the labels of a service.
     pub fn from_labels(labels: &BTreeMap<String, String>) -> Result<Self, SpecError> {
         let invalid = |label, reason| SpecError::Invalid(format!("label {label}: {reason}"));
-        let timeout = labels.get(PATIENCE).map(|text| text.parse::<Nanos>().map_err(|error| invalid(PATIENCE, error)));
+        let timeout =
+            labels.get(TIMEOUT_LABEL).map(|text| text.parse::<Nanos>().map_err(|error| invalid(TIMEOUT_LABEL, error)));
         let timeout = timeout.transpose()?.map(|timeout| Duration::from_nanos(timeout.0));
         match (labels.get(ON_NODE_LOSS).map(String::as_str), timeout) {
             (None | Some(RESCHEDULE), timeout) => Ok(Self::Reschedule(timeout)),
             (Some(WAIT), None) => Ok(Self::Wait),
             (Some(WAIT), Some(_)) => {
-                Err(invalid(PATIENCE, format!("this label has no effect with {ON_NODE_LOSS}={WAIT}")))
+                Err(invalid(TIMEOUT_LABEL, format!("this label has no effect with {ON_NODE_LOSS}={WAIT}")))
             }
             (Some(text), _) => {
                 Err(invalid(ON_NODE_LOSS, format!("'{text}' is not known: expected {RESCHEDULE} or {WAIT}")))
@@ -59,19 +60,19 @@ impl OnNodeLoss {
 
     /// Returns the effective policy of a service with these labels. `waits_for_data` is the cluster's default for
     /// services without a policy. Invalid labels, which an earlier version accepted, count as absent.
-    pub fn in_force(labels: &BTreeMap<String, String>, waits_for_data: bool) -> Self {
+    pub fn effective(labels: &BTreeMap<String, String>, waits_for_data: bool) -> Self {
         match Self::from_labels(labels) {
-            Ok(policy) if is_chosen(labels) => policy,
+            Ok(policy) if has_policy(labels) => policy,
             Ok(_) | Err(_) if waits_for_data => Self::WaitForData,
             Ok(_) | Err(_) => Self::Reschedule(None),
         }
     }
 
     /// Returns the time to wait for a task's node; `None` means without limit.
-    pub fn patience(self, keeps_data: bool) -> Option<Duration> {
+    pub fn timeout(self, keeps_data: bool) -> Option<Duration> {
         match self {
             Self::Reschedule(Some(timeout)) => Some(timeout),
-            Self::Reschedule(None) => Some(if keeps_data { PATIENCE_WITH_DATA } else { Duration::ZERO }),
+            Self::Reschedule(None) => Some(if keeps_data { TIMEOUT_WITH_DATA } else { Duration::ZERO }),
             Self::Wait => None,
             Self::WaitForData => (!keeps_data).then_some(Duration::ZERO),
         }
@@ -79,8 +80,8 @@ impl OnNodeLoss {
 }
 
 /// Returns true if the labels of a service have a policy, so that the cluster's rule does not apply to it.
-pub fn is_chosen(labels: &BTreeMap<String, String>) -> bool {
-    labels.contains_key(ON_NODE_LOSS) || labels.contains_key(PATIENCE)
+pub fn has_policy(labels: &BTreeMap<String, String>) -> bool {
+    labels.contains_key(ON_NODE_LOSS) || labels.contains_key(TIMEOUT_LABEL)
 }
 
 impl ServiceSpec {
@@ -99,12 +100,12 @@ mod tests {
         let secs = Duration::from_secs;
         for (labels, want) in [
             (&[][..], Ok(OnNodeLoss::Reschedule(None))),
-            (&[(PATIENCE, "1m30s")], Ok(OnNodeLoss::Reschedule(Some(secs(90))))),
-            (&[(ON_NODE_LOSS, "reschedule"), (PATIENCE, "0")], Ok(OnNodeLoss::Reschedule(Some(secs(0))))),
+            (&[(TIMEOUT_LABEL, "1m30s")], Ok(OnNodeLoss::Reschedule(Some(secs(90))))),
+            (&[(ON_NODE_LOSS, "reschedule"), (TIMEOUT_LABEL, "0")], Ok(OnNodeLoss::Reschedule(Some(secs(0))))),
             (&[(ON_NODE_LOSS, "wait")], Ok(OnNodeLoss::Wait)),
-            (&[(ON_NODE_LOSS, "wait"), (PATIENCE, "1m")], Err("this label has no effect")),
+            (&[(ON_NODE_LOSS, "wait"), (TIMEOUT_LABEL, "1m")], Err("this label has no effect")),
             (&[(ON_NODE_LOSS, "stay")], Err("expected reschedule or wait")),
-            (&[(PATIENCE, "soon")], Err("label shoal.patience: expected a duration such as 10s")),
+            (&[(TIMEOUT_LABEL, "soon")], Err("label shoal.patience: expected a duration such as 10s")),
         ] {
             let labels = labels.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
             match (OnNodeLoss::from_labels(&labels), want) {
@@ -113,7 +114,7 @@ mod tests {
                 (got, want) => panic!("{labels:?}: {got:?} instead of {want:?}"),
             }
         }
-        let timeout = |policy: OnNodeLoss| (policy.patience(false), policy.patience(true));
+        let timeout = |policy: OnNodeLoss| (policy.timeout(false), policy.timeout(true));
         assert_eq!(timeout(OnNodeLoss::Reschedule(None)), (Some(secs(0)), Some(secs(30))));
         assert_eq!(timeout(OnNodeLoss::Reschedule(Some(secs(5)))), (Some(secs(5)), Some(secs(5))));
         assert_eq!(timeout(OnNodeLoss::Wait), (None, None));
@@ -127,11 +128,11 @@ mod tests {
             (("other", ""), false, OnNodeLoss::Reschedule(None)),
             ((ON_NODE_LOSS, "stay"), true, OnNodeLoss::WaitForData),
             ((ON_NODE_LOSS, RESCHEDULE), true, OnNodeLoss::Reschedule(None)),
-            ((PATIENCE, "0s"), true, OnNodeLoss::Reschedule(Some(Duration::ZERO))),
+            ((TIMEOUT_LABEL, "0s"), true, OnNodeLoss::Reschedule(Some(Duration::ZERO))),
             ((ON_NODE_LOSS, WAIT), false, OnNodeLoss::Wait),
         ] {
             let labels = BTreeMap::from([(label.0.to_owned(), label.1.to_owned())]);
-            assert_eq!(OnNodeLoss::in_force(&labels, waits_for_data), want, "{label:?}");
+            assert_eq!(OnNodeLoss::effective(&labels, waits_for_data), want, "{label:?}");
         }
     }
 }

@@ -162,7 +162,7 @@ fn refuse_unsupported(template: &TaskTemplate) -> Result<(), SpecError> {
         (template.resources.swap_bytes, "swap limits are"),
         (template.resources.memory_swappiness, "memory swappiness is"),
     ];
-    parts.into_iter().find(|(part, _)| part.is_given).map_or(Ok(()), |(_, what)| unsupported(what))
+    parts.into_iter().find(|(part, _)| part.is_set).map_or(Ok(()), |(_, what)| unsupported(what))
 }
 
 /// Checks that a name is a DNS label. Underscores are allowed, as in SwarmKit, because stacks name their services

@@ -20,7 +20,7 @@ pub const PER_REPLICA: &str = "per-replica";
 /// Checks the value of [`VOLUMES`].
 pub(super) fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     let is_global = matches!(spec.mode.kind(), ModeKind::Global | ModeKind::GlobalJob);
-    let reason = match chosen(&spec.labels) {
+    let reason = match label_value(&spec.labels) {
         Some(SHARED) if is_global => {
             "a global service runs on each node, so its tasks cannot share a volume".to_owned()
         }
@@ -31,7 +31,7 @@ pub(super) fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
 }
 
 /// Returns the value of [`VOLUMES`].
-pub fn chosen(labels: &BTreeMap<String, String>) -> Option<&str> {
+pub fn label_value(labels: &BTreeMap<String, String>) -> Option<&str> {
     labels.get(VOLUMES).map(String::as_str)
 }
 
@@ -44,7 +44,7 @@ impl ServiceSpec {
 
     /// Returns true if each volume name means a single volume in the cluster, rather than one on each node.
     pub fn shares_volumes(&self) -> bool {
-        match (chosen(&self.labels), self.tasks_at_once()) {
+        match (label_value(&self.labels), self.tasks_at_once()) {
             (Some(PER_REPLICA), _) | (_, None) => false,
             (label, Some(tasks)) => tasks <= 1 || label == Some(SHARED),
         }
@@ -53,7 +53,7 @@ impl ServiceSpec {
     /// Returns the volumes that would exist once for each node with a replica, although the user has not asked for
     /// that.
     pub fn split_volumes(&self) -> BTreeSet<&str> {
-        let is_split = chosen(&self.labels).is_none() && self.tasks_at_once().is_some_and(|tasks| tasks > 1);
+        let is_split = label_value(&self.labels).is_none() && self.tasks_at_once().is_some_and(|tasks| tasks > 1);
         self.common_mounts().filter(|_| is_split).map(|mount| mount.source.as_str()).collect()
     }
 

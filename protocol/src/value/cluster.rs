@@ -49,7 +49,7 @@ pub struct ClusterObject {
     /// The root's private key, the join secrets and the unlock key, encrypted with the managers' key.
     #[serde(with = "serde_bytes")]
     pub sealed: Vec<u8>,
-    /// JSON of the other settings, as a [`ClusterSpec`]; empty while they are those of [`ClusterSpec::of_swarm`]. All
+    /// JSON of the other settings, as a [`ClusterSpec`]; empty while they are those of [`ClusterSpec::swarm_default`]. All
     /// but [`ClusterSpec::on_node_loss`] are only kept to be shown.
     pub shown: String,
 }
@@ -58,7 +58,7 @@ impl ClusterObject {
     /// Returns the settings that are stored as JSON.
     pub fn shown(&self) -> ClusterSpec {
         // The stored JSON was written by the same type, so reading it does not fail.
-        if self.shown.is_empty() { ClusterSpec::of_swarm() } else { json::read(&self.shown).unwrap_or_default() }
+        if self.shown.is_empty() { ClusterSpec::swarm_default() } else { json::read(&self.shown).unwrap_or_default() }
     }
 
     /// Returns true if a task with data on a lost node waits for it, unless its service has a policy.
@@ -68,7 +68,7 @@ impl ClusterObject {
 
     /// Sets the node loss policy to [`WAIT`] unless one is set.
     #[must_use]
-    pub fn with_default_rule(self) -> Self {
+    pub fn with_default_node_loss_policy(self) -> Self {
         let mut spec = self.shown();
         if spec.on_node_loss.is_empty() {
             WAIT.clone_into(&mut spec.on_node_loss);
@@ -123,7 +123,7 @@ impl ClusterObject {
 
     /// Returns the next key generation, with the present root among the former ones. The caller fills in the new root
     /// and secrets.
-    pub fn next_edition(&self) -> Self {
+    pub fn next_key_generation(&self) -> Self {
         let roots = std::iter::once(&self.root_pem).chain(&self.former_roots);
         Self {
             former_roots: roots.take(FORMER_ROOTS_MAX).cloned().collect(),

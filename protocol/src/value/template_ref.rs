@@ -10,9 +10,9 @@ use sha2::{Digest, Sha256};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TemplateRef {
     /// JSON of [`crate::spec::TaskTemplate`], in tasks that were written below [`crate::Level::TEMPLATES`].
-    Whole(String),
+    Inline(String),
     /// The hash of that JSON, which is part of the key of its record: [`crate::Key::template`].
-    Named(u128),
+    Hash(u128),
 }
 
 /// Number of hexadecimal digits in a hash.
@@ -26,21 +26,21 @@ impl TemplateRef {
 
     /// Returns the JSON of an inline template.
     pub fn json(&self) -> Option<&str> {
-        if let Self::Whole(json) = self { Some(json) } else { None }
+        if let Self::Inline(json) = self { Some(json) } else { None }
     }
 
     /// Returns true if this is the template with that JSON.
-    pub fn is(&self, json: &str) -> bool {
+    pub fn matches(&self, json: &str) -> bool {
         match self {
-            Self::Whole(own) => own == json,
-            Self::Named(hash) => *hash == Self::hash_of(json),
+            Self::Inline(own) => own == json,
+            Self::Hash(hash) => *hash == Self::hash_of(json),
         }
     }
 }
 
 impl Default for TemplateRef {
     fn default() -> Self {
-        Self::Whole(String::new())
+        Self::Inline(String::new())
     }
 }
 
@@ -48,15 +48,15 @@ impl From<String> for TemplateRef {
     fn from(text: String) -> Self {
         let is_name = text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         let hash = if is_name { u128::from_str_radix(&text, 16).ok() } else { None };
-        hash.map_or(Self::Whole(text), Self::Named)
+        hash.map_or(Self::Inline(text), Self::Hash)
     }
 }
 
 impl Serialize for TemplateRef {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self::Whole(json) => serializer.serialize_str(json),
-            Self::Named(hash) => serializer.serialize_str(&format!("{hash:0DIGITS$x}")),
+            Self::Inline(json) => serializer.serialize_str(json),
+            Self::Hash(hash) => serializer.serialize_str(&format!("{hash:0DIGITS$x}")),
         }
     }
 }
@@ -78,17 +78,17 @@ mod tests {
         // Computed with Python's hashlib.
         let hash = 337_576_032_501_709_381_559_717_602_770_858_978_612;
         assert_eq!(TemplateRef::hash_of(json), hash);
-        let whole = TemplateRef::Whole(json.to_owned());
-        let named = TemplateRef::Named(hash);
+        let whole = TemplateRef::Inline(json.to_owned());
+        let named = TemplateRef::Hash(hash);
         for (form, text) in [
             (&whole, json.to_owned()),
             (&named, format!("{hash:032x}")),
-            (&TemplateRef::Named(7), format!("{:032x}", 7)),
+            (&TemplateRef::Hash(7), format!("{:032x}", 7)),
         ] {
             let bytes = codec::encode(form).unwrap();
             assert_eq!(bytes, codec::encode(&text).unwrap(), "version 0.1 has a text there");
             assert_eq!(codec::decode::<TemplateRef>(&bytes).as_ref(), Ok(form));
         }
-        assert!(whole.is(json) && named.is(json) && !named.is("{}") && !whole.is("{}"));
+        assert!(whole.matches(json) && named.matches(json) && !named.matches("{}") && !whole.matches("{}"));
     }
 }

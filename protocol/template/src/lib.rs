@@ -89,7 +89,7 @@ impl TemplateError {
     }
 
     /// Returns true if the template names a field that does not exist.
-    pub fn is_no_field(&self) -> bool {
+    pub fn is_unknown_field(&self) -> bool {
         self.is_unknown_field
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use rand::RngExt;
 use shoal_control::certificates::{Members, Signer};
 use shoal_control::core::{Event, Trust, keys};
-use shoal_control::renewal::{Renewal, Source, Validity, is_useful};
+use shoal_control::renewal::{Renewal, Source, Validity, may_replace};
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
 use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::ClusterObject;
@@ -130,7 +130,11 @@ impl Sim {
             host.keys.insert(granted.key_generation);
         }
         let life = host.life;
-        self.queue(Duration::ZERO, index, MemberEvent::Event { life, event: Box::new(Event::Granted(granted)) });
+        self.queue(
+            Duration::ZERO,
+            index,
+            MemberEvent::Event { life, event: Box::new(Event::CertificateChanged(granted)) },
+        );
         for peer in 0..self.hosts.len() {
             if peer != index && self.hosts[peer].is_running() && self.linked(index, peer) && self.is_connected(peer, id)
             {
@@ -145,7 +149,7 @@ impl Sim {
     fn issued(&self, index: usize, source: Source, now: WallTime) -> Option<(RoleGrant, String, WallTime)> {
         let host = &self.hosts[index];
         let by = match source {
-            Source::Itself => index,
+            Source::Local => index,
             Source::Manager(manager) => self.hosts.iter().position(|host| host.id == manager)?,
         };
         if by != index && (self.hosts[by].paused || !self.linked(index, by) || !self.linked(by, index)) {
@@ -162,7 +166,7 @@ impl Sim {
         let expires = after(clock, cluster.settings.certificate());
         let wanted = control.store().cluster().map_or(host.credentials.root.as_str(), |cluster| &cluster.root_pem);
         let is_wanted = control.roles().wanted() == granted.role && cluster.root_pem == wanted;
-        let is_useful = is_useful(expires, host.credentials.expires, now);
+        let is_useful = may_replace(expires, host.credentials.expires, now);
         (may && self.opens(by, cluster) && is_wanted && is_useful).then(|| (granted, cluster.root_pem.clone(), expires))
     }
 
@@ -188,7 +192,7 @@ impl Sim {
             let members = Members(credentials.trust.listed.clone());
             let now = self.hosts[by].clock(self.now()).wall;
             members.admit(peer.id, credentials.signer(&peer.credentials.root))
-                && members.is_in_time(peer.id, peer.credentials.expires, now)
+                && members.accepts_expiry(peer.id, peer.credentials.expires, now)
         };
         let is_admitted = admits(a, b) && admits(b, a);
         if !is_admitted {

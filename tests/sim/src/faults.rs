@@ -60,7 +60,7 @@ impl Sim {
     pub(super) fn succeed(&mut self, index: usize) {
         let now = self.hosts[index].clock(self.now());
         let random = self.random.random();
-        let succeeded = self.hosts[index].control().map(|control| control.succeed(now, random));
+        let succeeded = self.hosts[index].control().map(|control| control.supersede_strays(now, random));
         if let Some(Ok(recovered)) = succeeded {
             trace::at(self.now.0, index);
             tracing::info!("the cluster goes on in a later lineage than a stray one");

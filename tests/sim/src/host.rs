@@ -7,11 +7,11 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use shoal_control::core::recovery::Recovered;
-use shoal_control::core::{Action, Boot, Control, Event, LeftBehind, Notice, PersistBatch};
+use shoal_control::core::{Action, Boot, Control, Event, LostChanges, Notice, PersistBatch};
 use shoal_control::lease;
 use shoal_control::task::health::HealthStatus;
-use shoal_control::task::{ContainerPlan, DriverCall, DriverReport, Found, FoundState, Running};
-use shoal_protocol::catalog::{Proposal, Report};
+use shoal_control::task::{ContainerPlan, DriverCall, DriverReport, FoundContainer, FoundState, Running};
+use shoal_protocol::catalog::{HistoryReport, Proposal};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::record::{Record, SlotName};
 use shoal_protocol::token::{Role, RoleGrant};
@@ -56,8 +56,8 @@ impl Container {
 pub struct DiskCopy {
     records: BTreeMap<Key, Record>,
     leases: Option<lease::Durable>,
-    catalog: Option<Report>,
-    left_behind: Option<LeftBehind>,
+    catalog: Option<HistoryReport>,
+    left_behind: Option<LostChanges>,
     incarnation: u64,
 }
 
@@ -83,8 +83,8 @@ pub struct Host {
     control: Option<Control>,
     records: BTreeMap<Key, Record>,
     leases: Option<lease::Durable>,
-    catalog: Option<Report>,
-    left_behind: Option<LeftBehind>,
+    catalog: Option<HistoryReport>,
+    left_behind: Option<LostChanges>,
     incarnation: u64,
     containers: BTreeMap<TaskId, Container>,
     /// Number of containers that were ever created here.
@@ -114,7 +114,7 @@ impl Host {
             keys: if role == Role::Manager { BTreeSet::from([1]) } else { BTreeSet::new() },
             credentials: Credentials::first(now),
             life: 0,
-            level: Level::OWN,
+            level: Level::CURRENT,
             paused: false,
             held_back: Vec::new(),
             kept: None,
@@ -200,7 +200,7 @@ impl Host {
             records: self.records.values().cloned().collect(),
             leases: self.leases.clone(),
             catalog: self.catalog.clone(),
-            left_behind: self.left_behind.clone(),
+            lost_changes: self.left_behind.clone(),
             restarted: !std::mem::take(&mut self.is_recovered) && self.incarnation > 1,
             voter_timeout: VOTER_TIMEOUT,
             mesh_limit: options.mesh_limit,
@@ -244,7 +244,7 @@ impl Host {
         self.containers.iter().filter(|(_, container)| container.running.is_some()).map(|(&task, _)| task)
     }
 
-    pub(super) fn containers(&self) -> Vec<Found> {
+    pub(super) fn containers(&self) -> Vec<FoundContainer> {
         let found = self.containers.iter().map(|(&task, container)| {
             let state = match (&container.running, container.exited) {
                 // Health checks went on while the daemon was down.
@@ -256,7 +256,7 @@ impl Host {
                 (None, None) => FoundState::Created,
             };
             let networks = container.networks.clone();
-            Found { task, service: container.plan.service, slot: container.plan.slot, state, networks }
+            FoundContainer { task, service: container.plan.service, slot: container.plan.slot, state, networks }
         });
         found.collect()
     }
@@ -280,7 +280,7 @@ impl Host {
 
     /// Returns the epoch under which the daemon uses a lease at this moment, or `None` if it does not use it.
     pub fn uses(&self, lease: LeaseId, now: Now) -> Option<u64> {
-        self.control.as_ref()?.uses(lease, self.clock(now).time)
+        self.control.as_ref()?.writable_epoch(lease, self.clock(now).time)
     }
 
     pub(super) fn handle(&mut self, event: Event, now: Now) {
@@ -309,7 +309,7 @@ impl Host {
     }
 
     pub(super) fn take_notices(&mut self) -> Vec<Notice> {
-        self.control.as_mut().map_or_else(Vec::new, |control| control.take_news().notices)
+        self.control.as_mut().map_or_else(Vec::new, |control| control.take_telemetry().notices)
     }
 
     pub(super) fn poll_action(&mut self) -> Option<Action> {
@@ -345,7 +345,7 @@ impl Host {
         if let Some(catalog) = batch.catalog {
             self.catalog = Some(catalog);
         }
-        if let Some(left_behind) = batch.left_behind {
+        if let Some(left_behind) = batch.lost_changes {
             self.left_behind = Some(left_behind);
         }
         self.incarnation = batch.incarnation.unwrap_or_default().max(self.incarnation);
@@ -462,7 +462,7 @@ impl Host {
                 DriverReport::Removed
             }
             // No pull takes long here.
-            DriverCall::GiveUp(_) => return Vec::new(),
+            DriverCall::CancelPull(_) => return Vec::new(),
         };
         vec![(after, report)]
     }

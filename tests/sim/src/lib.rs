@@ -12,7 +12,7 @@ use rand::{RngExt, SeedableRng};
 use shoal_control::core::{Action, Event, Faults, Notice, RequestId};
 use shoal_control::renewal::Source;
 use shoal_control::task::DriverReport;
-use shoal_control::wiring::MESH_LIMIT_DEFAULT;
+use shoal_control::topology::MESH_LIMIT_DEFAULT;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::Role;
@@ -71,7 +71,7 @@ impl Options {
             faults: Faults::default(),
             loss_percent: 0,
             delay_max: Duration::from_millis(20),
-            level: Level::OWN,
+            level: Level::CURRENT,
             mesh_limit: MESH_LIMIT_DEFAULT,
         }
     }
@@ -278,7 +278,7 @@ impl Sim {
         self.hosts[index].start(seed, self.options, now);
         let found = self.hosts[index].containers();
         let life = self.hosts[index].life;
-        self.queue(Duration::ZERO, index, MemberEvent::Event { life, event: Box::new(Event::Found(found)) });
+        self.queue(Duration::ZERO, index, MemberEvent::Event { life, event: Box::new(Event::ContainersFound(found)) });
         self.wake_now(index);
         self.perform(index);
         for other in 0..self.hosts.len() {
@@ -373,7 +373,7 @@ impl Sim {
             }
             MemberEvent::Disk { life, token, batch }
                 if life == host.life
-                    && batch.room.is_lacking(!batch.records.is_empty())
+                    && batch.space.is_refused_when_full(!batch.records.is_empty())
                     && self.full.contains(&node) =>
             {
                 host.handle(Event::PersistFailed { token, error: "full".to_owned() }, now);
@@ -414,7 +414,9 @@ impl Sim {
             let life = self.hosts[index].life;
             match action {
                 Action::Send { to, message, .. } if self.has_met(index, to) => self.send(index, to, message),
-                Action::Spread { to, message } => to.into_iter().for_each(|to| self.send(index, to, message.clone())),
+                Action::Broadcast { to, message } => {
+                    to.into_iter().for_each(|to| self.send(index, to, message.clone()))
+                }
                 Action::Peers { known, far, .. } => self.keep_links(index, known.into_keys().collect(), &far),
                 Action::Persist { token, batch } => {
                     let longest = self.slow.get(&index).copied().unwrap_or(5);
@@ -440,8 +442,8 @@ impl Sim {
                     self.trust(index, trust);
                 }
                 Action::Probe { node, request, .. } => self.probe(index, node, request),
-                Action::Rotate => self.rotate(index),
-                Action::Succeed => self.succeed(index),
+                Action::RotateKeys => self.rotate(index),
+                Action::BeginLineage => self.succeed(index),
                 Action::Removed => self.hosts[index].crash(true),
             }
         }

@@ -243,7 +243,7 @@ fn state(sim: &Sim) -> String {
                 .map(|id| sim.hosts().iter().position(|host| host.id == *id))
                 .collect::<Vec<_>>(),
             control.has_quorum(now),
-            control.uses(LeaseId::CATALOG, now),
+            control.writable_epoch(LeaseId::CATALOG, now),
             host.keys,
             host.granted,
             control.roles().wanted(),
@@ -284,7 +284,7 @@ fn strike(sim: &mut Sim, random: &mut StdRng, mix: Mix) {
             // More than half of the crashes hit the node that orders writes.
             let now = sim.now().time;
             let holder = (0..sim.len()).find(|&at| {
-                sim.hosts()[at].control().is_some_and(|control| control.uses(LeaseId::CATALOG, now).is_some())
+                sim.hosts()[at].control().is_some_and(|control| control.writable_epoch(LeaseId::CATALOG, now).is_some())
             });
             let at = holder.filter(|_| random.random()).unwrap_or(at);
             if sim.hosts()[at].is_running() {

@@ -19,7 +19,7 @@ impl Sim {
             let mut others = self.hosts.iter().enumerate().filter(|(_, host)| host.id == id && host.is_running());
             others.any(|(at, _)| self.linked(index, at))
         };
-        let mut next = cluster.next_edition();
+        let mut next = cluster.next_key_generation();
         next.root_pem = root_name(next.key_generation, host.id, self.now);
         let owners = keys::next_owners(store, |id| (id == host.id || linked(id)).then(|| SEALED.to_vec()));
         next.keys = owners.into_iter().map(|(id, sealed)| (id, sealed.unwrap_or_default())).collect();

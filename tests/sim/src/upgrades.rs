@@ -60,21 +60,21 @@ fn upgrade(sim: &mut Sim, random: &mut StdRng, outcome: &mut Outcome) -> Result<
     for step in 0..STEPS + sim.len() as u32 {
         let is_last = step >= STEPS;
         let at = if is_last { (step - STEPS) as usize } else { random.random_range(0..sim.len()) };
-        let level = if is_last || sim.hosts()[at].level == Level::FIRST { Level::OWN } else { Level::FIRST };
+        let level = if is_last || sim.hosts()[at].level == Level::FIRST { Level::CURRENT } else { Level::FIRST };
         if level == sim.hosts()[at].level {
             continue;
         }
         if level < sim.hosts()[at].disk_level() {
             return Err(("stuck", format!("node {at} cannot go back although the upgrade is not finished")));
         }
-        *(if level == Level::OWN { &mut outcome.upgraded } else { &mut outcome.back }) += 1;
+        *(if level == Level::CURRENT { &mut outcome.upgraded } else { &mut outcome.back }) += 1;
         sim.crash(at, false);
         sim.hosts[at].level = level;
         sim.start(at);
         sim.run_for(Duration::from_millis(random.random_range(0..8_000)));
         let is_mixed = sim.hosts().iter().any(|host| host.level == Level::FIRST);
         if is_mixed && random.random_range(0..3) == 0 {
-            let finished = write(sim, random.random_range(0..3), Write::RaiseLevel { to: Level::OWN });
+            let finished = write(sim, random.random_range(0..3), Write::RaiseLevel { to: Level::CURRENT });
             if finished.is_ok() {
                 return Err(("finished", "although a node runs the version before".to_owned()));
             }
@@ -84,10 +84,10 @@ fn upgrade(sim: &mut Sim, random: &mut StdRng, outcome: &mut Outcome) -> Result<
         wanted.insert(ServiceId(id), 1);
     }
     settle(sim, &wanted)?;
-    write(sim, random.random_range(0..3), Write::RaiseLevel { to: Level::OWN })?;
+    write(sim, random.random_range(0..3), Write::RaiseLevel { to: Level::CURRENT })?;
     settle(sim, &wanted)?;
     // A majority has stored the write; the others follow.
-    if !sim.run_until(PATIENCE, |sim| sim.hosts().iter().all(|host| host.disk_level() == Level::OWN)) {
+    if !sim.run_until(PATIENCE, |sim| sim.hosts().iter().all(|host| host.disk_level() == Level::CURRENT)) {
         return Err(("level", "a node has not stored the new level".to_owned()));
     }
     let after = running(sim);

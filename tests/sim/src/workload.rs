@@ -231,7 +231,8 @@ fn strike(sim: &mut Sim, random: &mut StdRng) {
             let holder = (0..sim.len()).find(|&at| {
                 let control = sim.hosts()[at].control();
                 !sim.hosts()[at].paused
-                    && control.is_some_and(|control| LeaseId::all().any(|lease| control.uses(lease, now).is_some()))
+                    && control
+                        .is_some_and(|control| LeaseId::all().any(|lease| control.writable_epoch(lease, now).is_some()))
             });
             if let Some(holder) = holder {
                 sim.pause(holder);

@@ -57,7 +57,7 @@ fn record<T: Serialize + DeserializeOwned + Clone>(
     for body in found {
         let key = key(&body);
         let stamp = Stamp { lineage: 5, epoch: 300, seq: 6 };
-        let record = Record { key, stamp, author: NodeId(8), schema: SCHEMA, body: Some(value(body).seal()?) };
+        let record = Record { key, stamp, author: NodeId(8), schema: SCHEMA, body: Some(value(body).encode()?) };
         lines.push(format!("record {:032x} {}", record.hash(), hex::encode(codec::encode(&record)?)));
     }
     Ok(())
@@ -70,7 +70,7 @@ pub fn check(line: &str) -> Result<()> {
         let frame = hex::decode(rest)?;
         let message: PeerMessage = codec::decode(&frame)?;
         // Each released version has one of these levels.
-        let levels = (Level::FIRST.0..=Level::OWN.0).map(Level);
+        let levels = (Level::FIRST.0..=Level::CURRENT.0).map(Level);
         let mut encoded = levels.filter_map(|level| message.encode(level).ok());
         ensure!(encoded.any(|again| again == frame), "{message:?} is encoded in another way");
         return Ok(());
@@ -79,8 +79,8 @@ pub fn check(line: &str) -> Result<()> {
     let frame = hex::decode(rest)?;
     let record: Record = codec::decode(&frame)?;
     ensure!(format!("{:032x}", record.hash()) == hash, "{record:?} has another hash");
-    let value = Value::open(&record)?.context("record has no value")?;
-    ensure!(Some(value.seal()?) == record.body, "{value:?} is encoded in another way");
+    let value = Value::from_record(&record)?.context("record has no value")?;
+    ensure!(Some(value.encode()?) == record.body, "{value:?} is encoded in another way");
     ensure!(codec::encode(&record)? == frame, "{record:?} is encoded in another way");
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use shoal_identity::{AtRest, UnlockKey};
+use shoal_identity::{KeysAtRest, UnlockKey};
 use shoal_node::disk;
 use shoal_protocol::codec;
 use shoal_tests::lab::{IMAGE, Lab, Node};
@@ -189,7 +189,7 @@ fn keys_of(lab: &Lab, node: Node<'_>) -> Result<Vec<Vec<u8>>> {
     node.start_and_wait(START_WAIT)?;
     let identity = loaded.identity.context("no key")?;
     let membership = loaded.cluster.context("no membership")?;
-    let (key, membership) = AtRest::open(&identity, &membership, None)?;
+    let (key, membership) = KeysAtRest::open(&identity, &membership, None)?;
     ensure!(lab.node(1).id()? == key.node_id().to_string(), "another node's");
     let manager_key = codec::encode(membership.manager_key.as_ref().context("not a manager")?)?;
     // The seed is the first half of the private key. The first byte of the encoded managers' key is the codec's
@@ -230,20 +230,20 @@ fn at_rest(node: Node<'_>) -> Result<(Vec<u8>, Vec<u8>)> {
 }
 
 fn is_sealed(node: Node<'_>) -> Result<bool> {
-    Ok(AtRest::sealed_of(&at_rest(node)?.0).is_some())
+    Ok(KeysAtRest::sealed_node_id(&at_rest(node)?.0).is_some())
 }
 
 fn opens(node: Node<'_>, key: &str) -> Result<bool> {
     let (identity, membership) = at_rest(node)?;
-    Ok(is_sealed(node)? && AtRest::open(&identity, &membership, Some(&UnlockKey::from_text(key)?)).is_ok())
+    Ok(is_sealed(node)? && KeysAtRest::open(&identity, &membership, Some(&UnlockKey::from_text(key)?)).is_ok())
 }
 
 /// Starts a daemon on a copy of a node's stolen store. It has to be locked there, too.
 fn stolen(node: Node<'_>, key: &str) -> Result<()> {
     let (identity, membership) = at_rest(node)?;
     let other = UnlockKey::generate()?;
-    ensure!(AtRest::open(&identity, &membership, None).is_err(), "it opens without a key");
-    ensure!(AtRest::open(&identity, &membership, Some(&other)).is_err(), "it opens with another key");
+    ensure!(KeysAtRest::open(&identity, &membership, None).is_err(), "it opens without a key");
+    ensure!(KeysAtRest::open(&identity, &membership, Some(&other)).is_err(), "it opens with another key");
     ensure!(opens(node, key)?, "it does not open with its key");
 
     let elsewhere = tempfile::tempdir()?;

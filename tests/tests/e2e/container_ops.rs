@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use shoal_containers::conformance::TestImage;
-use shoal_containers::driver::files;
+use shoal_containers::driver::secrets;
 use shoal_tests::lab::{Driver, Lab};
 use shoal_tests::shoal::{self, Output};
 use shoal_tests::wait::wait_until;
@@ -139,7 +139,7 @@ fn copy_beside_a_config(lab: &Lab, image: &str) -> Result<()> {
     })?;
     manager.ok(&["service", "rm", "configured"])?;
     let id = worker.id()?;
-    wait_until("no file is left in memory", WAIT, || Ok(files::directories(&id).is_empty())).map(drop)
+    wait_until("no file is left in memory", WAIT, || Ok(secrets::directories(&id).is_empty())).map(drop)
 }
 
 fn end(lab: &Lab) -> Result<()> {

@@ -159,7 +159,7 @@ impl Stolen {
         let cluster = cluster(document)?;
         let is_secret = |key: &Key| matches!(key, Key::Object(Kind::Secret, _));
         let record = document.records.iter().find(|record| is_secret(&record.key)).context("no secret")?;
-        let (Key::Object(_, id), Some(Value::Object(secret))) = (record.key, Value::open(record)?) else {
+        let (Key::Object(_, id), Some(Value::Object(secret))) = (record.key, Value::from_record(record)?) else {
             bail!("the secret is none");
         };
         let opened = open_secret(&self.key, cluster.id, id, &secret.data);
@@ -263,7 +263,7 @@ fn membership(loaded: &Loaded) -> Result<Membership> {
 
 fn cluster(loaded: &Loaded) -> Result<ClusterObject> {
     let record = loaded.records.iter().find(|record| record.key == Key::Cluster).context("no cluster record")?;
-    let Some(Value::Cluster(cluster)) = Value::open(record)? else { bail!("the cluster record is no cluster") };
+    let Some(Value::Cluster(cluster)) = Value::from_record(record)? else { bail!("the cluster record is no cluster") };
     Ok(cluster)
 }
 

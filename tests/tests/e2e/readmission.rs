@@ -113,7 +113,7 @@ fn let_expire(manager: Node<'_>, worker: Node<'_>) -> Result<()> {
 fn secrets(loaded: &Loaded) -> Result<(ClusterSecrets, Root)> {
     let membership = Membership::from_bytes(loaded.cluster.as_deref().context("no membership")?)?;
     let record = loaded.records.iter().find(|record| record.key == Key::Cluster).context("no cluster record")?;
-    let Some(Value::Cluster(cluster)) = Value::open(record)? else { bail!("the cluster record is no cluster") };
+    let Some(Value::Cluster(cluster)) = Value::from_record(record)? else { bail!("the cluster record is no cluster") };
     let key = membership.manager_key.as_ref().context("not a manager")?;
     Ok((ClusterSecrets::open(&cluster.sealed, key, cluster.id)?, membership.root()?))
 }

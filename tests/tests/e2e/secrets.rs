@@ -8,10 +8,10 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
-use shoal_control::core::Withheld;
+use shoal_control::core::AccessError;
 use shoal_identity::{Membership, NodeKey};
 use shoal_node::disk;
-use shoal_node::transport::{self, Hidden, SecretError, TransportConfig, TransportEvent};
+use shoal_node::transport::{self, SecretError, SecretKind, TransportConfig, TransportEvent};
 use shoal_protocol::{ObjectId, TaskId, WallTime};
 use shoal_tests::http;
 use shoal_tests::lab::{IMAGE, Lab, Node, PORT};
@@ -156,7 +156,7 @@ fn check_files(lab: &Lab) -> Result<()> {
             count += 1;
         }
         let id = node.id()?;
-        let left = shoal_containers::driver::files::directories(&id);
+        let left = shoal_containers::driver::secrets::directories(&id);
         ensure!(left.is_empty(), "{left:?} were left");
     }
     ensure!(count == 2, "{count} tasks were looked at");
@@ -234,13 +234,13 @@ fn a_thief(lab: &Lab, secret: ObjectId) -> Result<()> {
             tokio::time::timeout(WAIT, up).await.context("no link")??;
             tokio::spawn(async move { while events.recv().await.is_some() {} });
             for (name, task) in [("another node's task", others), ("no task at all", TaskId(7))] {
-                let got = swarm.secret(manager_id, task, Hidden::Secret(secret)).await;
+                let got = swarm.secret(manager_id, task, SecretKind::Secret(secret)).await;
                 ensure!(matches!(got, Err(SecretError::Withheld(_))), "{name}: {:?}", got.map(|bytes| bytes.len()));
             }
-            let other = swarm.secret(manager_id, own, Hidden::Secret(ObjectId(7))).await;
-            ensure!(matches!(other, Err(SecretError::Withheld(Withheld::Refused(_)))), "{other:?}");
+            let other = swarm.secret(manager_id, own, SecretKind::Secret(ObjectId(7))).await;
+            ensure!(matches!(other, Err(SecretError::Withheld(AccessError::Refused(_)))), "{other:?}");
             // This request is valid, which proves that the others were not refused for another reason.
-            let given = swarm.secret(manager_id, own, Hidden::Secret(secret)).await?;
+            let given = swarm.secret(manager_id, own, SecretKind::Secret(secret)).await?;
             ensure!(given.starts_with(MARKER.as_bytes()), "its own task's secret is given");
             swarm.shutdown().await;
             Ok(())

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::{env, fs};
 
 use shoal_protocol::docker_api::FileBody;
-use shoal_protocol::json::Zeros;
+use shoal_protocol::json::ZeroValues;
 use shoal_protocol::object::FileSpec;
 use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::spec::cluster::{InitRequest, JoinRequest};
@@ -56,13 +56,13 @@ type Rows = BTreeMap<String, [BTreeSet<&'static str>; 3]>;
 fn rows() -> Rows {
     let mut rows = Rows::new();
     for (top, zeros) in [
-        ("ServiceSpec", Zeros::of_type::<ServiceSpec>()),
-        ("NodeSpec", Zeros::of_type::<NodeSpec>()),
-        ("NetworkRequest", Zeros::of_type::<NetworkRequest>()),
-        ("SecretSpec, ConfigSpec", Zeros::of_type::<FileBody>()),
-        ("SecretSpec, ConfigSpec", Zeros::of_type::<FileSpec>()),
-        ("SwarmInitRequest", Zeros::of_type::<InitRequest>()),
-        ("SwarmJoinRequest", Zeros::of_type::<JoinRequest>()),
+        ("ServiceSpec", ZeroValues::of_type::<ServiceSpec>()),
+        ("NodeSpec", ZeroValues::of_type::<NodeSpec>()),
+        ("NetworkRequest", ZeroValues::of_type::<NetworkRequest>()),
+        ("SecretSpec, ConfigSpec", ZeroValues::of_type::<FileBody>()),
+        ("SecretSpec, ConfigSpec", ZeroValues::of_type::<FileSpec>()),
+        ("SwarmInitRequest", ZeroValues::of_type::<InitRequest>()),
+        ("SwarmJoinRequest", ZeroValues::of_type::<JoinRequest>()),
     ] {
         for (parent, name) in zeros.names() {
             let object = if parent.is_empty() { top } else { parent };

@@ -40,7 +40,7 @@ fn releases() -> Result<Vec<Release>> {
 fn names(records: &[Record]) -> Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
     for record in records {
-        let value = Value::open(record).with_context(|| format!("{:?}", record.key))?;
+        let value = Value::from_record(record).with_context(|| format!("{:?}", record.key))?;
         let spec = match &value {
             Some(Value::Service(service)) => Some(("/services", service.spec.as_str())),
             Some(Value::Object(object)) => match record.key {

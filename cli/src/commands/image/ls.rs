@@ -6,7 +6,7 @@ use futures::{StreamExt, stream};
 use serde::Serialize;
 use serde_json::Value;
 use shoal_protocol::docker_api::{Image, Node, NodeState};
-use shoal_protocol::natural::sort_by_name;
+use shoal_protocol::natural_sort::sort_by_name;
 
 use crate::client::{Client, escape};
 use crate::commands::service::warn;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
-use shoal_protocol::docker_api::{NodeReach, TaskReach};
-use shoal_protocol::natural::{Natural, sort_by_name};
+use shoal_protocol::docker_api::{NodeReachability, TaskReachability};
+use shoal_protocol::natural_sort::{Natural, sort_by_name};
 
 use crate::client::{Client, escape};
 use crate::error::CliError;
@@ -31,45 +31,45 @@ type Task<'a> = (&'a str, Natural<'a>, &'a str);
 pub(crate) async fn run(client: &Client, args: CheckArgs) -> Result<(), CliError> {
     let query = args.service.as_ref().map_or_else(String::new, |service| format!("?service={}", escape(service)));
     let found: Vec<Value> = client.get(&format!("/shoal/networks/check{query}")).await?;
-    let nodes: Result<Vec<NodeReach>, _> = found.iter().cloned().map(serde_json::from_value).collect();
+    let nodes: Result<Vec<NodeReachability>, _> = found.iter().cloned().map(serde_json::from_value).collect();
     let mut nodes =
         nodes.map_err(|error| CliError::Failed(format!("failed to decode the daemon's answer: {error}")))?;
     sort_by_name(&mut nodes, |node| &node.hostname);
     match args.format.as_str() {
         TABLE => print(&render(&nodes))?,
-        format => print(&inspect::render::<NodeReach>(&found, Some(format))?)?,
+        format => print(&inspect::render::<NodeReachability>(&found, Some(format))?)?,
     }
     // The problems were printed; the exit status only reports that there are some.
     if is_healthy(&nodes) { Ok(()) } else { Err(CliError::Failed(String::new())) }
 }
 
-fn key(task: &TaskReach) -> Task<'_> {
+fn key(task: &TaskReachability) -> Task<'_> {
     (&task.network, Natural(&task.task), &task.address)
 }
 
 /// Returns all tasks that at least one node finds.
-fn tasks(nodes: &[NodeReach]) -> BTreeSet<Task<'_>> {
+fn tasks(nodes: &[NodeReachability]) -> BTreeSet<Task<'_>> {
     let tasks = nodes.iter().flat_map(|node| &node.tasks);
     tasks.map(key).collect()
 }
 
 /// Returns the tasks that a node finds, with the milliseconds until each answered.
-fn found_by(node: &NodeReach) -> BTreeMap<Task<'_>, Option<f64>> {
+fn found_by(node: &NodeReachability) -> BTreeMap<Task<'_>, Option<f64>> {
     node.tasks.iter().map(|task| (key(task), task.milliseconds)).collect()
 }
 
 /// Returns the nodes with a container in the network. Other nodes do not need to reach its tasks.
-fn members<'a>(nodes: &'a [NodeReach], network: &'a str) -> impl Iterator<Item = &'a NodeReach> {
+fn members<'a>(nodes: &'a [NodeReachability], network: &'a str) -> impl Iterator<Item = &'a NodeReachability> {
     nodes.iter().filter(move |node| node.tasks.iter().any(|task| task.network == network))
 }
 
-fn is_healthy(nodes: &[NodeReach]) -> bool {
+fn is_healthy(nodes: &[NodeReachability]) -> bool {
     let reaches =
         |task: &Task<'_>| members(nodes, task.0).all(|node| found_by(node).get(task).is_some_and(Option::is_some));
     nodes.iter().all(|node| node.error.is_empty()) && tasks(nodes).iter().all(reaches)
 }
 
-fn render(nodes: &[NodeReach]) -> String {
+fn render(nodes: &[NodeReachability]) -> String {
     let all = tasks(nodes);
     let networks: BTreeSet<_> = all.iter().map(|(network, ..)| Natural(network)).collect();
     let mut text = String::new();
@@ -104,14 +104,14 @@ mod tests {
     use super::*;
     use crate::snapshot;
 
-    fn node(hostname: &str, tasks: &[(&str, &str, Option<f64>)]) -> NodeReach {
-        let tasks = tasks.iter().map(|(task, address, milliseconds)| TaskReach {
+    fn node(hostname: &str, tasks: &[(&str, &str, Option<f64>)]) -> NodeReachability {
+        let tasks = tasks.iter().map(|(task, address, milliseconds)| TaskReachability {
             network: "skynet".to_owned(),
             task: (*task).to_owned(),
             address: (*address).to_owned(),
             milliseconds: *milliseconds,
         });
-        NodeReach { hostname: hostname.to_owned(), tasks: tasks.collect(), ..NodeReach::default() }
+        NodeReachability { hostname: hostname.to_owned(), tasks: tasks.collect(), ..NodeReachability::default() }
     }
 
     #[test]

@@ -58,8 +58,8 @@ enum Block {
 impl Block {
     fn contains(self, address: IpAddr) -> bool {
         match (self, address) {
-            (Self::Ipv4(block), IpAddr::V4(address)) => block.holds(address),
-            (Self::Ipv6(block), IpAddr::V6(address)) => block.holds(address),
+            (Self::Ipv4(block), IpAddr::V4(address)) => block.contains(address),
+            (Self::Ipv6(block), IpAddr::V6(address)) => block.contains(address),
             (Self::Ipv4(_), IpAddr::V6(_)) | (Self::Ipv6(_), IpAddr::V4(_)) => false,
         }
     }

@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use serde_json::Value;
 use shoal_protocol::docker_api::Node;
-use shoal_protocol::json::{read_value, word};
+use shoal_protocol::json::{read_value, variant_name};
 
 use crate::client::{Client, escape};
 use crate::commands::for_each;
@@ -68,17 +68,17 @@ fn write_pretty(text: &mut String, node: &Node) -> std::fmt::Result {
     }
     writeln!(text, "Hostname:              \t{}", node.description.hostname)?;
     writeln!(text, "Joined at:             \t{}", go_time(&node.created_at))?;
-    writeln!(text, "Status:\n State:\t\t\t{}", capital(&word(&node.status.state)))?;
+    writeln!(text, "Status:\n State:\t\t\t{}", capital(&variant_name(&node.status.state)))?;
     if !node.status.message.is_empty() {
         writeln!(text, " Message:\t\t{}", node.status.message)?;
     }
-    writeln!(text, " Availability:         \t{}", capital(&word(&node.spec.availability)))?;
+    writeln!(text, " Availability:         \t{}", capital(&variant_name(&node.spec.availability)))?;
     if !node.status.addr.is_empty() {
         writeln!(text, " Address:\t\t{}", node.status.addr)?;
     }
     if let Some(manager) = &node.manager_status {
         writeln!(text, "Manager Status:\n Address:\t\t{}", manager.addr)?;
-        writeln!(text, " Raft Status:\t\t{}", capital(&word(&manager.reachability)))?;
+        writeln!(text, " Raft Status:\t\t{}", capital(&variant_name(&manager.reachability)))?;
         writeln!(text, " Leader:\t\t{}", if manager.leader { "Yes" } else { "No" })?;
     }
     let platform = &node.description.platform;

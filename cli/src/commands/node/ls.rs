@@ -3,8 +3,8 @@
 use serde::Serialize;
 
 use shoal_protocol::docker_api::{Info, Node, NodeState};
-use shoal_protocol::json::word;
-use shoal_protocol::natural::sort_by_name;
+use shoal_protocol::json::variant_name;
+use shoal_protocol::natural_sort::sort_by_name;
 
 use crate::client::Client;
 use crate::error::CliError;
@@ -78,19 +78,19 @@ fn render(mut nodes: Vec<Node>, info: &Info, args: &ListArgs) -> Result<String, 
 fn row(node: Node, info: &Info) -> Row {
     let manager_status = match &node.manager_status {
         Some(status) if status.leader => "Leader".to_owned(),
-        Some(status) => capital(&word(&status.reachability)),
+        Some(status) => capital(&variant_name(&status.reachability)),
         None => String::new(),
     };
     let tls_status = tls_status(&node, info);
     Row {
         tls_status,
-        availability: capital(&word(&node.spec.availability)),
+        availability: capital(&variant_name(&node.spec.availability)),
         engine_version: node.description.engine.engine_version,
         hostname: node.description.hostname,
         is_self: node.id == info.swarm.node_id,
         id: node.id,
         manager_status,
-        status: capital(&word(&node.status.state)),
+        status: capital(&variant_name(&node.status.state)),
     }
 }
 

@@ -1,6 +1,6 @@
 //! The commands `shoal node promote` and `shoal node demote`.
 
-use shoal_protocol::json::word;
+use shoal_protocol::json::variant_name;
 use shoal_protocol::token::Role;
 
 use crate::client::Client;
@@ -20,7 +20,7 @@ pub(crate) async fn run(client: &Client, args: RoleArgs, role: Role) -> Result<(
     for name in &args.nodes {
         let mut node = super::read(client, name).await?;
         if node.spec.role == role {
-            print(&format!("Node {name} is already a {}.\n", word(&role)))?;
+            print(&format!("Node {name} is already a {}.\n", variant_name(&role)))?;
             continue;
         }
         node.spec.role = role;

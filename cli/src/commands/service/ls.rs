@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use shoal_protocol::docker_api::Service;
-use shoal_protocol::natural::sort_by_name;
+use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::spec::{ModeKind, PublishMode};
 
 use crate::client::Client;

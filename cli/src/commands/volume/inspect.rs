@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use shoal_protocol::docker_api::PlacedVolume;
+use shoal_protocol::docker_api::NodeVolume;
 
 use super::{find, list_on_all_nodes};
 use crate::client::Client;
@@ -31,7 +31,7 @@ pub(crate) struct InspectArgs {
 struct InspectedVolume {
     node: String,
     #[serde(flatten)]
-    volume: PlacedVolume,
+    volume: NodeVolume,
 }
 
 /// Prints all fields of volumes. Volumes that are found are printed even if others are missing.

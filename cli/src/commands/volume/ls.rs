@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use shoal_protocol::docker_api::NodeVolumes;
-use shoal_protocol::natural::sort_by_name;
+use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::units::human_size;
 
 use super::list_on_all_nodes;

@@ -120,7 +120,7 @@ impl Tracker {
             Transfer { bar, bytes: 0, began: Instant::now(), arrived: None, copy: String::new() }
         });
         moving.bytes = progress.bytes;
-        if progress.is_over() {
+        if progress.is_finished() {
             (moving.arrived, moving.copy) = (Some(Instant::now()), progress.copy);
         }
         let bytes = human_size(progress.bytes);

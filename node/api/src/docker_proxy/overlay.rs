@@ -21,8 +21,8 @@ use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::{Kind, json};
 
 use self::translate::{BRIDGE, CreateBody, NetworkNames, has_static_address, names_in_engine, with_reserved_address};
-use super::Engine;
-use crate::backend::Reserved;
+use super::DockerProxy;
+use crate::backend::AddressReservation;
 use crate::snapshot::{ObjectView, Selector, SnapshotQuery};
 use crate::{Api, ApiError};
 
@@ -39,7 +39,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Forwards a request to the engine; `path` has no version.
 pub(crate) async fn forward(
     api: &Api,
-    engine: &Engine,
+    engine: &DockerProxy,
     path: &str,
     mut request: Request,
 ) -> Result<Response, ApiError> {
@@ -73,7 +73,7 @@ impl Api {
     }
 
     /// `GET /containers/json` and `/containers/{id}/json`.
-    async fn forward_and_translate(&self, engine: &Engine, mut request: Request) -> Result<Response, ApiError> {
+    async fn forward_and_translate(&self, engine: &DockerProxy, mut request: Request) -> Result<Response, ApiError> {
         let names = self.engine_names().await;
         if names.is_empty() {
             return engine.forward(request).await;
@@ -98,7 +98,7 @@ impl Api {
     }
 
     /// `POST /containers/create`.
-    async fn create_via_engine(&self, engine: &Engine, request: Request) -> Result<Response, ApiError> {
+    async fn create_via_engine(&self, engine: &DockerProxy, request: Request) -> Result<Response, ApiError> {
         let (mut parts, body) = request.into_parts();
         let body = read_body(body).await?;
         let mut overlays = BTreeMap::new();
@@ -114,10 +114,10 @@ impl Api {
         };
         let reserved = self.backend.reserve_addresses(overlays.values().map(|network| network.id).collect()).await?;
         let attachment =
-            |network: &ObjectView| reserved.places.iter().find(|(attachment, _)| attachment.network == network.id);
+            |network: &ObjectView| reserved.attachments.iter().find(|(attachment, _)| attachment.network == network.id);
         let attachments: BTreeMap<_, _> =
             overlays.iter().filter_map(|(name, network)| Some((name.clone(), attachment(network)?.clone()))).collect();
-        let body = create_body.connect(&attachments, reserved.node, ResolvConf::beside_machine()).to_string();
+        let body = create_body.connect(&attachments, reserved.node, ResolvConf::from_host_upstream()).to_string();
         parts.headers.remove(header::CONTENT_LENGTH);
         let created = async {
             let created = engine.forward_for_json(Request::from_parts(parts, Body::from(body))).await?;
@@ -138,7 +138,7 @@ impl Api {
     /// Connects a container to a network of the cluster, as `POST /networks/{id}/connect` does.
     pub(crate) async fn connect_via_engine(
         &self,
-        engine: &Engine,
+        engine: &DockerProxy,
         network: &ObjectView,
         body: Bytes,
     ) -> Result<Response, ApiError> {
@@ -150,7 +150,7 @@ impl Api {
         engine.get_json(&format!("/containers/{container}/json")).await?;
         let reserved = self.backend.reserve_addresses(BTreeSet::from([network.id])).await?;
         let connected = async {
-            for (attachment, engine_name) in &reserved.places {
+            for (attachment, engine_name) in &reserved.attachments {
                 let endpoint = with_reserved_address(endpoint.clone(), attachment, reserved.node);
                 let request = json!({"Container": container, "EndpointConfig": endpoint});
                 engine.send_json(Method::POST, &format!("/networks/{engine_name}/connect"), &request).await?;
@@ -164,7 +164,7 @@ impl Api {
     /// Disconnects a container from a network of the cluster, as `POST /networks/{id}/disconnect` does.
     pub(crate) async fn disconnect_via_engine(
         &self,
-        engine: &Engine,
+        engine: &DockerProxy,
         network: &ObjectView,
         body: Bytes,
     ) -> Result<Response, ApiError> {
@@ -188,14 +188,14 @@ impl Api {
     /// its published ports need the bridge. Does nothing if all the networks are internal.
     async fn connect_egress_bridge(
         &self,
-        engine: &Engine,
+        engine: &DockerProxy,
         container: &str,
-        reserved: &Reserved,
+        reserved: &AddressReservation,
     ) -> Result<(), ApiError> {
         let inspected = engine.get_json(&format!("/containers/{container}/json")).await?;
         let names = self.engine_names().await;
         let mut networks = inspected["NetworkSettings"]["Networks"].as_object().into_iter().flat_map(Map::keys);
-        if reserved.places.iter().all(|(attachment, _)| attachment.is_internal)
+        if reserved.attachments.iter().all(|(attachment, _)| attachment.is_internal)
             || !networks.all(|name| names.contains(name))
         {
             return Ok(());
@@ -206,19 +206,19 @@ impl Api {
     /// Releases the reserved addresses if the request failed, and puts the users' names for networks into the error.
     async fn roll_back_on_error(
         &self,
-        reserved: &Reserved,
+        reserved: &AddressReservation,
         result: Result<Response, ApiError>,
     ) -> Result<Response, ApiError> {
         let Err(mut error) = result else { return result };
         self.backend.release_addresses(reserved.id).await;
-        for (attachment, engine_name) in &reserved.places {
+        for (attachment, engine_name) in &reserved.attachments {
             error.message = error.message.replace(engine_name, &attachment.name);
         }
         Err(error)
     }
 
     /// Finds an overlay network by name or ID; `None` if the engine has its own network of that name or ID.
-    pub(crate) async fn find_overlay_network(&self, engine: &Engine, name: &str) -> Option<ObjectView> {
+    pub(crate) async fn find_overlay_network(&self, engine: &DockerProxy, name: &str) -> Option<ObjectView> {
         if matches!(name, "" | "default") || NodeNetwork::named(name).is_some() {
             return None;
         }
@@ -233,7 +233,7 @@ impl Api {
     /// Returns the engine's containers in a network of the cluster, by identifier.
     pub(crate) async fn engine_containers_in(
         &self,
-        engine: &Engine,
+        engine: &DockerProxy,
         network: &ObjectView,
     ) -> BTreeMap<String, NetworkContainer> {
         for name in names_in_engine(network).into_iter().flatten() {

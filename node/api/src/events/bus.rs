@@ -16,7 +16,7 @@ const HISTORY_BYTES_MAX: usize = 4 << 20;
 const LAG_MAX: usize = 1024;
 
 /// The events of this node. Publishing never waits for a subscriber.
-pub struct Hub {
+pub struct EventBus {
     history: Mutex<History>,
     subscribers: broadcast::Sender<Arc<Event>>,
 }
@@ -35,13 +35,13 @@ pub(crate) struct Subscription {
     pub(crate) receiver: broadcast::Receiver<Arc<Event>>,
 }
 
-impl Default for Hub {
+impl Default for EventBus {
     fn default() -> Self {
         Self { history: Mutex::default(), subscribers: broadcast::Sender::new(LAG_MAX) }
     }
 }
 
-impl Hub {
+impl EventBus {
     /// Publishes an event.
     pub fn publish(&self, event: Event) {
         let event = Arc::new(event);
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn the_history_is_bounded_in_number_and_bytes() {
-        let bus = Hub::default();
+        let bus = EventBus::default();
         for number in 0..2000 {
             bus.publish(event(number, 0));
         }
@@ -100,7 +100,7 @@ mod tests {
 
     #[tokio::test]
     async fn history_and_live_stream_have_no_gap_or_overlap() {
-        let bus = Hub::default();
+        let bus = EventBus::default();
         bus.publish(event(1, 0));
         let mut subscription = bus.subscribe();
         bus.publish(event(2, 0));

@@ -31,7 +31,7 @@ impl Kind {
 
 /// The properties of an object whose changes are reported to users.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct ObjectState {
     /// The object's name, for the event's attributes.
     pub name: String,
     /// The version of the object, which changes with each write.
@@ -47,15 +47,15 @@ pub struct Facts {
 /// Returns the event for the change of an object, if it changed.
 ///
 /// Writes from before `started`, when this node began to watch, give no event: the node only learns of them now.
-pub fn difference(
+pub fn object_event(
     kind: Kind,
     id: &str,
-    before: Option<&Facts>,
-    after: Option<&Facts>,
+    before: Option<&ObjectState>,
+    after: Option<&ObjectState>,
     started: WallTime,
     now: WallTime,
 ) -> Option<Event> {
-    let event = |action, facts: &Facts, changes: BTreeMap<String, String>, time| {
+    let event = |action, facts: &ObjectState, changes: BTreeMap<String, String>, time| {
         let mut attributes = changes;
         attributes.insert("name".to_owned(), facts.name.clone());
         Some(Event { kind: kind.name(), action, id: id.to_owned(), attributes, scope: Scope::Swarm, time })
@@ -79,7 +79,7 @@ pub fn difference(
 
 /// Returns `<name>.new` and `<name>.old` of the values that changed. Values that disappeared are not reported, as
 /// nothing replaced them.
-fn changes(before: &Facts, after: &Facts) -> BTreeMap<String, String> {
+fn changes(before: &ObjectState, after: &ObjectState) -> BTreeMap<String, String> {
     let mut changes = BTreeMap::new();
     for (name, new) in &after.tracked {
         let old = before.tracked.get(name);
@@ -151,8 +151,8 @@ pub fn container_events(before: Option<&Container>, after: Option<&Container>, n
 mod tests {
     use super::*;
 
-    fn facts(index: u64, tracked: &[(&'static str, &str)]) -> Facts {
-        Facts {
+    fn facts(index: u64, tracked: &[(&'static str, &str)]) -> ObjectState {
+        ObjectState {
             name: "web".to_owned(),
             index,
             created: WallTime(100),
@@ -211,7 +211,7 @@ mod tests {
             ("the state of an update is gone", Some(&completed), Some(&scaled), 0, None),
             ("removed", Some(&one), None, 900, Some("999 service remove (name=web)")),
         ] {
-            let event = difference(Kind::Service, "id", before, after, WallTime(started), WallTime(999));
+            let event = object_event(Kind::Service, "id", before, after, WallTime(started), WallTime(999));
             assert_eq!(event.as_ref().map(shown).as_deref(), want, "{name}");
         }
     }

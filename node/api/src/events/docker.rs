@@ -11,7 +11,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use shoal_protocol::WallTime;
 
-use super::Engine;
+use super::DockerProxy;
 use crate::ApiError;
 
 /// Upper bound on the bytes of one event; a longer one causes a reconnect.
@@ -26,7 +26,7 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// The source of an engine's events.
 #[derive(Clone)]
 pub(super) struct EngineEvents {
-    engine: Arc<Engine>,
+    engine: Arc<DockerProxy>,
     /// The `filters` of the query, as the client sent them.
     filters: String,
 }
@@ -43,7 +43,7 @@ fn time(line: &[u8]) -> WallTime {
 }
 
 impl EngineEvents {
-    pub(super) fn new(engine: Arc<Engine>, filters: String) -> Self {
+    pub(super) fn new(engine: Arc<DockerProxy>, filters: String) -> Self {
         Self { engine, filters }
     }
 

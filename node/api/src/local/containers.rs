@@ -7,8 +7,8 @@ use axum::http::StatusCode;
 use axum::routing::{delete, get, post};
 use serde::Deserialize;
 use shoal_containers::driver::DriverError;
+use shoal_containers::driver::container_manager::ContainerManager;
 use shoal_containers::driver::inventory::ContainerInfo;
-use shoal_containers::driver::keeper::Keeper;
 
 use crate::{Api, ApiError};
 
@@ -94,14 +94,17 @@ impl Api {
         find(self.backend.inventory().await?.containers(false).await?, name)
     }
 
-    pub(crate) async fn container_manager(&self) -> Result<Arc<dyn Keeper>, ApiError> {
+    pub(crate) async fn container_manager(&self) -> Result<Arc<dyn ContainerManager>, ApiError> {
         let text = "without Docker Engine a node runs containers only in a cluster: run 'shoal init', or join one";
         let manager = self.backend.container_manager().await;
         manager.map_err(|error| if error == ApiError::not_in_cluster() { ApiError::unavailable(text) } else { error })
     }
 
     /// Calls the container manager in a spawned task, so that a client's disconnect does not cancel the call.
-    pub(crate) async fn run_detached<T, F>(&self, call: impl FnOnce(Arc<dyn Keeper>) -> F) -> Result<T, ApiError>
+    pub(crate) async fn run_detached<T, F>(
+        &self,
+        call: impl FnOnce(Arc<dyn ContainerManager>) -> F,
+    ) -> Result<T, ApiError>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, DriverError>> + Send + 'static,

@@ -14,7 +14,7 @@ use hyper::upgrade::OnUpgrade;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use shoal_containers::driver::exec::{Program, Size};
+use shoal_containers::driver::exec::{Program, TerminalSize};
 use shoal_containers::driver::inventory::ContainerState;
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::container::{CAPABILITY_ALL, capability};
@@ -69,8 +69,8 @@ struct ExecStartConfig {
     console_size: Option<(u16, u16)>,
 }
 
-fn size((rows, columns): (u16, u16)) -> Size {
-    Size { rows, columns }
+fn size((rows, columns): (u16, u16)) -> TerminalSize {
+    TerminalSize { rows, columns }
 }
 
 /// `POST /containers/{id}/exec`.
@@ -192,7 +192,7 @@ async fn launch(api: Api, id: String, task: TaskId, program: Program) -> Result<
     };
     tokio::spawn(async move {
         // The exit code is recorded before the client sees the end of the stream, because it asks for the code then.
-        let code = launched.ended.await;
+        let code = launched.exit_code.await;
         api.execs.lock().set_exited(&id, code, Instant::now());
         exited.cancel();
     });
@@ -208,7 +208,7 @@ pub(crate) struct ResizeQuery {
 impl ResizeQuery {
     /// Resizes a terminal.
     pub(crate) fn apply(&self, terminal: &impl AsFd) -> Result<StatusCode, ApiError> {
-        let resized = size((self.h, self.w)).give(terminal).map(|()| StatusCode::OK);
+        let resized = size((self.h, self.w)).apply_to(terminal).map(|()| StatusCode::OK);
         resized.map_err(|error| ApiError::internal(format!("failed to resize the terminal: {error}")))
     }
 }

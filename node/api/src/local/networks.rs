@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::StatusCode;
 use serde::Deserialize;
+use shoal_containers::driver::container_manager::{Endpoint, LocalNetwork, NetworkChange};
 use shoal_containers::driver::inventory::ContainerState;
-use shoal_containers::driver::keeper::{Endpoint, LocalNetwork, Move};
 use shoal_control::overlay::Attachment;
 use shoal_protocol::docker_api::{Network, NetworkContainer};
 use shoal_protocol::object::network::{NetworkRequest, NetworkState};
@@ -88,7 +88,7 @@ impl Api {
         let Ok(inventory) = self.backend.inventory().await else { return Ok(()) };
         let mut found = BTreeMap::new();
         for container in inventory.containers(false).await? {
-            let Some(standalone) = &container.standing else { continue };
+            let Some(standalone) = &container.standalone else { continue };
             let attachment =
                 container.plan.attachments.iter().find(|attachment| attachment.network.to_string() == rendered.id);
             let is_on_bridge = standalone.settings.has_bridge && rendered.name == NodeNetwork::Bridge.name();
@@ -122,7 +122,7 @@ impl Api {
             let endpoint = config.endpoint(local.is_some())?;
             let id = match &local {
                 Some(LocalNetwork { block, .. })
-                    if endpoint.chosen.is_some_and(|chosen| !block.subnet.holds(chosen)) =>
+                    if endpoint.chosen.is_some_and(|chosen| !block.subnet.contains(chosen)) =>
                 {
                     let text = format!("invalid endpoint settings: network {name} has addresses of {}", block.subnet);
                     return Err(ApiError::invalid(text));
@@ -136,14 +136,14 @@ impl Api {
             // A request may name a network by its identifier, and its settings by its name.
             match found.iter_mut().find(|(existing, ..)| *existing == id) {
                 Some((.., existing)) => *existing = endpoint,
-                None => found.push((id, local.as_ref().map(LocalNetwork::place), endpoint)),
+                None => found.push((id, local.as_ref().map(LocalNetwork::attachment), endpoint)),
             }
         }
         let overlays: BTreeSet<ObjectId> =
             found.iter().filter(|(_, attachment, _)| attachment.is_none()).map(|(id, ..)| *id).collect();
         let reserved = if overlays.is_empty() { None } else { Some(self.backend.reserve_addresses(overlays).await?) };
         let reserved_in =
-            |id| reserved.iter().flat_map(|all| &all.places).find(|(attachment, _)| attachment.network == id);
+            |id| reserved.iter().flat_map(|all| &all.attachments).find(|(attachment, _)| attachment.network == id);
         let attachment = |(id, attachment, endpoint): (_, Option<Attachment>, _)| {
             Some((attachment.or_else(|| Some(reserved_in(id)?.0.clone()))?, endpoint))
         };
@@ -168,11 +168,13 @@ impl Api {
         self.container_manager().await?;
         let container = self.container(&container).await?;
         container
-            .standing
+            .standalone
             .as_ref()
             .ok_or_else(|| containers::managed_by_service(&container, "change the networks of"))?;
         let (change, reserved) = match NodeNetwork::named(network) {
-            Some(NodeNetwork::Bridge) => (endpoint_config.check_for_bridge().map(|()| Move::Bridge(connect))?, None),
+            Some(NodeNetwork::Bridge) => {
+                (endpoint_config.check_for_bridge().map(|()| NetworkChange::Bridge(connect))?, None)
+            }
             Some(mode) => {
                 let text = format!("container cannot be connected to or disconnected from the network {}", mode.name());
                 return Err(ApiError::invalid(text));
@@ -180,7 +182,12 @@ impl Api {
             None if connect => {
                 let (mut attachments, reserved) =
                     self.reserve_endpoints(&[(network.to_owned(), endpoint_config)]).await?;
-                (Move::Join(attachments.pop().ok_or_else(|| ApiError::not_found("network", network))?.into()), reserved)
+                (
+                    NetworkChange::Connect(
+                        attachments.pop().ok_or_else(|| ApiError::not_found("network", network))?.into(),
+                    ),
+                    reserved,
+                )
             }
             None => {
                 // The network itself may be gone.
@@ -189,10 +196,12 @@ impl Api {
                 };
                 let text = format!("container {} is not connected to network {network}", container.id);
                 let attachment = container.plan.attachments.iter().find(is_match);
-                (Move::Leave(attachment.ok_or_else(|| ApiError::internal(text))?.network), None)
+                (NetworkChange::Disconnect(attachment.ok_or_else(|| ApiError::internal(text))?.network), None)
             }
         };
-        let done = self.run_detached(|manager| async move { manager.rewire(container.plan.task, change).await }).await;
+        let done = self
+            .run_detached(|manager| async move { manager.update_networks(container.plan.task, change).await })
+            .await;
         self.release_on_error(done, reserved).await
     }
 }

@@ -69,7 +69,7 @@ pub(crate) async fn containers(
     let mut bytes = 0;
     for container in api.backend.inventory().await?.containers(true).await? {
         let has_ended = matches!(container_state(&container), "created" | "exited");
-        if container.standing.is_none() || !has_ended || !is_chosen(container.created, &container.plan.spec.labels) {
+        if container.standalone.is_none() || !has_ended || !is_chosen(container.created, &container.plan.spec.labels) {
             continue;
         }
         match api.remove_standalone(container.plan.task, false, false).await {

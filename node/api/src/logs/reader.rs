@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 
 use super::resume::{Cursor, ReadOutcome, Step, TaskStatus};
 use super::{FORWARDED, LogOptions};
-use crate::error::read_refusal;
+use crate::error::read_error_message;
 use crate::server::frames::{self, Frames};
 use crate::snapshot::TaskView;
 use crate::{Api, ApiError};
@@ -261,7 +261,7 @@ impl Api {
         if !response.status().is_success() {
             let is_refused = response.status() == StatusCode::FORBIDDEN;
             let status = if is_refused { StatusCode::FORBIDDEN } else { StatusCode::SERVICE_UNAVAILABLE };
-            return Err(ApiError::new(status, format!("its node answered: {}", read_refusal(response).await)));
+            return Err(ApiError::new(status, format!("its node answered: {}", read_error_message(response).await)));
         }
         let frames = frames::split(response.into_body());
         let lines = frames.map(|frame| match frame {

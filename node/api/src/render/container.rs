@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use serde_json::{Map, Value, json};
+use shoal_containers::driver::container_manager::{Endpoint, StandaloneRecord};
 use shoal_containers::driver::inventory::{CheckInfo, ContainerHealth, ContainerInfo, ContainerState};
-use shoal_containers::driver::keeper::{Endpoint, Standing};
 use shoal_control::task::health::HealthStatus;
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::spec::NodeNetwork;
@@ -21,7 +21,7 @@ pub(crate) const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 
 /// Returns the name that Docker uses for a container's state.
 pub(crate) fn container_state(container: &ContainerInfo) -> &'static str {
-    let restarts_after = |code| container.standing.as_ref().is_some_and(|standalone| standalone.restarts_after(code));
+    let restarts_after = |code| container.standalone.as_ref().is_some_and(|standalone| standalone.restarts_after(code));
     match container.state {
         ContainerState::Created => "created",
         ContainerState::Running { .. } if container.is_paused => "paused",
@@ -89,7 +89,13 @@ fn command(args: &[String]) -> String {
 
 /// Returns the labels, without the internal one that stores `StdinOnce` for a standalone container.
 fn labels(container: &ContainerInfo) -> BTreeMap<&String, &String> {
-    container.plan.spec.labels.iter().filter(|(name, _)| container.standing.is_none() || *name != STDIN_ONCE).collect()
+    container
+        .plan
+        .spec
+        .labels
+        .iter()
+        .filter(|(name, _)| container.standalone.is_none() || *name != STDIN_ONCE)
+        .collect()
 }
 
 /// A port that is published on the node under a known number.
@@ -108,8 +114,8 @@ fn published(container: &ContainerInfo) -> Vec<PublishedPort> {
         address: None,
         number: port.published_port,
     });
-    let standalone = container.standing.iter().filter(|_| matches!(container.state, ContainerState::Running { .. }));
-    let bindings = standalone.flat_map(Standing::published).map(|(requested, port)| PublishedPort {
+    let standalone = container.standalone.iter().filter(|_| matches!(container.state, ContainerState::Running { .. }));
+    let bindings = standalone.flat_map(StandaloneRecord::published).map(|(requested, port)| PublishedPort {
         container_port: (requested.target, requested.transport.name()),
         address: requested.address.or(Some(Ipv4Addr::UNSPECIFIED.into())),
         number: port.number,
@@ -135,7 +141,7 @@ fn port_summaries(container: &ContainerInfo) -> Vec<Value> {
 /// Parses the ports that image and request expose; the protocol defaults to TCP.
 fn exposed(container: &ContainerInfo) -> BTreeSet<(u16, &str)> {
     let requested = container
-        .standing
+        .standalone
         .iter()
         .filter_map(|standalone| standalone.settings.shown["Config"]["ExposedPorts"].as_object());
     let all = container.exposed.iter().chain(requested.flat_map(Map::keys));
@@ -148,7 +154,7 @@ fn exposed(container: &ContainerInfo) -> BTreeSet<(u16, &str)> {
 
 fn network_mode(container: &ContainerInfo) -> &str {
     let sent = container
-        .standing
+        .standalone
         .as_ref()
         .and_then(|standalone| standalone.settings.shown["HostConfig"]["NetworkMode"].as_str());
     if let Some(sent) = sent.filter(|sent| !sent.is_empty()) {
@@ -178,7 +184,7 @@ pub(crate) fn container_networks(container: &ContainerInfo) -> Map<String, Value
     };
     let predefined = rendered(network.id(), container.gateway, container.address, container.prefix, None);
     let has_predefined =
-        network != NodeNetwork::Bridge || container.standing.as_ref().is_none_or(|record| record.settings.has_bridge);
+        network != NodeNetwork::Bridge || container.standalone.as_ref().is_none_or(|record| record.settings.has_bridge);
     let mut networks: Map<_, _> = has_predefined.then(|| (network.name().to_owned(), predefined)).into_iter().collect();
     for (index, attachment) in container.plan.attachments.iter().enumerate() {
         let mut settings = rendered(
@@ -189,7 +195,7 @@ pub(crate) fn container_networks(container: &ContainerInfo) -> Map<String, Value
             attachment.ipv6,
         );
         if let Some(Endpoint { chosen, aliases, links, .. }) =
-            container.standing.as_ref().and_then(|record| record.endpoints.get(index))
+            container.standalone.as_ref().and_then(|record| record.endpoints.get(index))
         {
             settings["IPAMConfig"] = json!(chosen.map(|chosen| json!({"IPv4Address": chosen})));
             let links: Vec<String> = links.iter().map(|(alias, target)| format!("{target}:{alias}")).collect();
@@ -242,7 +248,7 @@ pub(crate) fn container(container: &ContainerInfo) -> Value {
         "State": state(container),
         "Image": container.image_id,
         "Name": format!("/{}", plan.name),
-        "RestartCount": container.standing.as_ref().map_or(0, |standalone| standalone.restarts),
+        "RestartCount": container.standalone.as_ref().map_or(0, |standalone| standalone.restarts),
         "Driver": "overlay",
         "Platform": "linux",
         "MountLabel": "",
@@ -267,7 +273,7 @@ pub(crate) fn container(container: &ContainerInfo) -> Value {
             rendered["NetworkSettings"]["Networks"]["bridge"].get(name).map_or(none, Value::clone);
     }
     for part in ["Config", "HostConfig"] {
-        let sent = container.standing.iter().filter_map(|standalone| standalone.settings.shown[part].as_object());
+        let sent = container.standalone.iter().filter_map(|standalone| standalone.settings.shown[part].as_object());
         for (name, value) in sent.flatten().filter(|(name, _)| *name != "NetworkMode") {
             let is_default = name == "LogConfig" && json::is_zero(value);
             if !is_default {
@@ -344,7 +350,7 @@ fn host_config(container: &ContainerInfo) -> Value {
     let plan = &container.plan;
     json!({
         "NetworkMode": network_mode(container),
-        "PortBindings": if container.standing.is_some() { json!({}) } else { bindings(container) },
+        "PortBindings": if container.standalone.is_some() { json!({}) } else { bindings(container) },
         "RestartPolicy": {"Name": "", "MaximumRetryCount": 0},
         "AutoRemove": false,
         "Privileged": false,
@@ -352,7 +358,7 @@ fn host_config(container: &ContainerInfo) -> Value {
         "NanoCpus": plan.limits.nano_cpus,
         "Memory": plan.limits.memory_bytes,
         "PidsLimit": plan.limits.pids,
-        "Mounts": container.standing.is_none().then_some(&plan.spec.mounts),
+        "Mounts": container.standalone.is_none().then_some(&plan.spec.mounts),
         "LogConfig": {"Type": "json-file", "Config": {}},
     })
 }

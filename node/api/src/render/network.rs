@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use shoal_containers::driver::keeper::LocalNetwork;
+use shoal_containers::driver::container_manager::LocalNetwork;
 use shoal_protocol::docker_api::{Network, NetworkContainer, NetworkPeer, NetworkService, NetworkTask};
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::object::network::{Block, Ipam, IpamConfig, NetworkRequest, NetworkState};
@@ -109,7 +109,7 @@ pub(crate) fn mac_address(address: Ipv4Addr) -> String {
 /// Returns an address with the prefix length of the network's subnet that contains it.
 pub(crate) fn with_prefix(address: Ipv4Addr, network: &Network) -> String {
     let mut blocks = network.ipam.config.iter().filter_map(|config| config.subnet.parse::<Subnet>().ok());
-    let prefix = blocks.find(|subnet| subnet.holds(address)).map_or(32, Subnet::prefix);
+    let prefix = blocks.find(|subnet| subnet.contains(address)).map_or(32, Subnet::prefix);
     format!("{address}/{prefix}")
 }
 

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{
-    ContainerStatus, Driver, NetworkOfTask, NetworkOfTaskSpec, NetworkPlace, PortStatus, Task, TaskStatus, Version,
+    ContainerStatus, Driver, PortStatus, Task, TaskNetwork, TaskNetworkAttachment, TaskNetworkSpec, TaskStatus, Version,
 };
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{Maybe, PublishMode, TaskTemplate, validate};
@@ -79,18 +79,18 @@ fn with_template(view: &TaskView, spec: TaskTemplate) -> Task {
     }
 }
 
-fn network_attachment(view: &ObjectView, address: Ipv4Addr) -> NetworkPlace {
+fn network_attachment(view: &ObjectView, address: Ipv4Addr) -> TaskNetworkAttachment {
     let network = render::network(view);
     let mut addresses = vec![render::with_prefix(address, &network)];
     addresses.extend(render::ipv6_with_prefix(address, &network));
     let driver_configuration = Driver { name: network.driver };
-    NetworkPlace {
-        network: NetworkOfTask {
+    TaskNetworkAttachment {
+        network: TaskNetwork {
             id: network.id,
             version: Version { index: view.head.index },
             created_at: network.created,
             updated_at: view.head.updated.to_string(),
-            spec: NetworkOfTaskSpec {
+            spec: TaskNetworkSpec {
                 name: network.name,
                 labels: network.labels,
                 driver_configuration,

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use axum::http::Extensions;
-use shoal_control::connections::network;
+use shoal_control::connections::client_key;
 use shoal_control::quota::Source;
 use shoal_protocol::NodeId;
 use shoal_protocol::token::Role;
@@ -42,7 +42,7 @@ pub(crate) enum QuotaKey {
 }
 
 impl Source for QuotaKey {
-    fn is_own(&self) -> bool {
+    fn is_local(&self) -> bool {
         match self {
             Self::Daemon | Self::User(_) => true,
             Self::Address(address) => address.is_loopback(),
@@ -64,7 +64,7 @@ impl Caller {
             Identity::Daemon => QuotaKey::Daemon,
             Identity::UnixProcess { uid, .. } if self.read_only => QuotaKey::ReadOnlyUser(*uid),
             Identity::UnixProcess { uid, .. } => QuotaKey::User(*uid),
-            Identity::TcpClient { address, .. } => QuotaKey::Address(network(*address)),
+            Identity::TcpClient { address, .. } => QuotaKey::Address(client_key(*address)),
             Identity::Node(node) => QuotaKey::Node(*node),
         }
     }

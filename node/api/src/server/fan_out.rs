@@ -9,7 +9,7 @@ use http_body_util::{BodyExt, Limited};
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use crate::error::read_refusal;
+use crate::error::read_error_message;
 use crate::snapshot::{NodeState, NodeView, Selector, SnapshotQuery};
 use crate::{Api, ApiError};
 
@@ -47,7 +47,7 @@ pub(crate) async fn query_node<T: DeserializeOwned>(api: &Api, node: &NodeView, 
     let query = async {
         let response = api.backend.forward(node.id, request).await?;
         if !response.status().is_success() {
-            return Err(ApiError::new(response.status(), read_refusal(response).await));
+            return Err(ApiError::new(response.status(), read_error_message(response).await));
         }
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
         let body = body.map_err(|error| ApiError::unavailable(error.to_string()))?.to_bytes();

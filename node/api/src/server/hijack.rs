@@ -10,8 +10,8 @@ use bytes::Bytes;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use shoal_containers::driver::LogStream;
-use shoal_containers::driver::exec::End;
-use shoal_protocol::detach_keys::{DetachKeys, Watch};
+use shoal_containers::driver::exec::StdioStream;
+use shoal_protocol::detach_keys::{DetachDetector, DetachKeys};
 use shoal_protocol::docker_api::MARK_END;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::sync::Mutex;
@@ -56,9 +56,9 @@ impl OutputOptions {
 
 /// This node's ends of a process's standard streams.
 pub(crate) struct ProcessStreams {
-    pub(crate) stdin: Option<End>,
-    pub(crate) stdout: Option<End>,
-    pub(crate) stderr: Option<End>,
+    pub(crate) stdin: Option<StdioStream>,
+    pub(crate) stdout: Option<StdioStream>,
+    pub(crate) stderr: Option<StdioStream>,
     /// Cancelled when the process has ended and its exit code is available.
     pub(crate) exited: CancellationToken,
     pub(crate) until: CopyUntil,
@@ -75,7 +75,7 @@ impl ProcessStreams {
         exited.cancel();
         Ok(Self {
             stdin: None,
-            stdout: Some(End::new(stdout.into())?),
+            stdout: Some(StdioStream::new(stdout.into())?),
             stderr: None,
             exited,
             until: CopyUntil::ProcessExit,
@@ -131,7 +131,7 @@ pub(crate) async fn copy_streams(streams: ProcessStreams, client: impl AsyncRead
     let to_client = Mutex::new(Some(to_client));
     let inbound = async {
         if let Some(stdin) = stdin {
-            if copy_input(&mut from_client, stdin, detach_keys.map(Watch::new)).await
+            if copy_input(&mut from_client, stdin, detach_keys.map(DetachDetector::new)).await
                 && let Some(mut client) = to_client.lock().await.take()
             {
                 let _ = client.shutdown().await;
@@ -170,7 +170,11 @@ pub(crate) async fn copy_streams(streams: ProcessStreams, client: impl AsyncRead
 
 /// Copies the client's input to the process, with backpressure, and closes stdin at EOF. Returns true if the client
 /// typed the detach keys.
-async fn copy_input(client: &mut (impl AsyncRead + Unpin), stdin: End, mut watch: Option<Watch>) -> bool {
+async fn copy_input(
+    client: &mut (impl AsyncRead + Unpin),
+    stdin: StdioStream,
+    mut watch: Option<DetachDetector>,
+) -> bool {
     let mut buffer = vec![0; BUFFER_BYTES];
     while let Ok(count @ 1..) = client.read(&mut buffer).await {
         let watched = watch.as_mut().map(|watch| watch.feed(&buffer[..count]));
@@ -193,7 +197,7 @@ pub(crate) fn detach_keys(text: &str, has_terminal: bool) -> Result<Option<Detac
 
 /// Copies the process's output to the client, as fast as the client reads it.
 async fn copy_output<C: AsyncRead + AsyncWrite>(
-    end: Option<End>,
+    end: Option<StdioStream>,
     stream: LogStream,
     client: &Mutex<Option<WriteHalf<C>>>,
     exited: &CancellationToken,
@@ -227,8 +231,8 @@ mod tests {
 
     const RAW: OutputOptions = OutputOptions { raw: true, marks_end: false, write_timeout: None };
 
-    fn end(end: impl Into<std::os::fd::OwnedFd>) -> Option<End> {
-        Some(End::new(end.into()).unwrap())
+    fn end(end: impl Into<std::os::fd::OwnedFd>) -> Option<StdioStream> {
+        Some(StdioStream::new(end.into()).unwrap())
     }
 
     #[tokio::test]

@@ -22,7 +22,7 @@ use super::api_version::{ApiVersion, max_version, split_version, strip_version};
 use super::caller::{Caller, FromPeer};
 use super::read_only;
 use crate::docker_proxy::routing::{Target, target};
-use crate::docker_proxy::{Engine, overlay};
+use crate::docker_proxy::{DockerProxy, overlay};
 use crate::local::images::load::LoadQuery;
 use crate::{Api, ApiError};
 
@@ -97,7 +97,7 @@ async fn dispatch(api: Api, mut request: Request, next: Next) -> Response {
 
 /// Returns the engine if it answers a request, and the request's path without the version. Fails if the request is not
 /// allowed.
-fn route(api: &Api, caller: &Caller, request: &Request) -> Result<(Option<Arc<Engine>>, Uri), ApiError> {
+fn route(api: &Api, caller: &Caller, request: &Request) -> Result<(Option<Arc<DockerProxy>>, Uri), ApiError> {
     let uri = strip_version(request.uri())?;
     if caller.read_only {
         read_only::check(request.method(), uri.path())?;
@@ -113,7 +113,7 @@ fn is_mutating(method: &Method, path: &str) -> bool {
 }
 
 /// Returns the engine if it answers this request. `uri` has no version.
-fn engine_for(api: &Api, request: &Request, uri: &Uri) -> Result<Option<Arc<Engine>>, ApiError> {
+fn engine_for(api: &Api, request: &Request, uri: &Uri) -> Result<Option<Arc<DockerProxy>>, ApiError> {
     let Some(engine) = api.backend.engine() else { return Ok(None) };
     if request.extensions().get::<FromPeer>().is_some() {
         return Ok(None);
@@ -142,7 +142,7 @@ async fn text_error_to_json(response: Response) -> Response {
 
 async fn run_handler(api: &Api, request: Request, next: Next) -> Result<Response, ApiError> {
     // The permit is held until the response begins. Streaming bodies are bounded by the limit on connections.
-    let permit = api.request_permits.try_take(Caller::from_extensions(request.extensions()).quota_key());
+    let permit = api.request_permits.try_acquire(Caller::from_extensions(request.extensions()).quota_key());
     let _permit = permit.ok_or_else(|| ApiError::unavailable("too many requests; try again"))?;
     if api.backend.is_locked() && !is_allowed_while_locked(request.uri().path()) {
         return Err(ApiError::locked());

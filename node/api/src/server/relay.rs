@@ -11,8 +11,8 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use super::listen::Hangup;
 use crate::ApiError;
-use crate::listen::Hangup;
 
 /// The hop-by-hop headers. Source: RFC 9110, section 7.6.1.
 const HOP_BY_HOP: [HeaderName; 8] = [

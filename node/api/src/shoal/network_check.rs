@@ -5,14 +5,14 @@ use axum::{Extension, Json};
 use futures::{StreamExt, stream};
 use serde::Deserialize;
 use shoal_control::quota::Limits;
-use shoal_protocol::docker_api::NodeReach;
+use shoal_protocol::docker_api::NodeReachability;
 
 use crate::server::caller::{Caller, FromPeer};
 use crate::server::fan_out::{CONCURRENT_NODES_MAX, hostname, query_node, target_nodes};
 use crate::{Api, ApiError};
 
 /// Limits on concurrent checks on this node. Further checks wait.
-pub(crate) const CHECK_LIMITS: Limits = Limits { total: 3, each: 1, own: 1 };
+pub(crate) const CHECK_LIMITS: Limits = Limits { total: 3, per_source: 1, local_reserve: 1 };
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct CheckQuery {
@@ -25,7 +25,7 @@ pub(crate) async fn check(
     Query(CheckQuery { service }): Query<CheckQuery>,
     peer: Option<Extension<FromPeer>>,
     request: Request,
-) -> Result<Json<Vec<NodeReach>>, ApiError> {
+) -> Result<Json<Vec<NodeReachability>>, ApiError> {
     let service = service.filter(|service| !service.is_empty());
     let service = match service {
         Some(service) if peer.is_none() => Some(api.service(&service, false).await?.1.spec.name.clone()),
@@ -37,19 +37,20 @@ pub(crate) async fn check(
     let quota_key = Caller::from_extensions(request.extensions()).quota_key();
     let nodes = target_nodes(&api, peer.is_some()).await?;
     let found = stream::iter(nodes).map(async |(node, is_me)| {
-        let reach = NodeReach { id: node.id.to_string(), hostname: hostname(&node), ..NodeReach::default() };
+        let reach =
+            NodeReachability { id: node.id.to_string(), hostname: hostname(&node), ..NodeReachability::default() };
         let found = if is_me {
             let _permit = api.network_check_permits.acquire(quota_key).await;
             api.backend.check_networks(service.clone()).await
         } else {
-            query_node::<NodeReach>(&api, &node, &path).await.and_then(|found| match &*found.error {
+            query_node::<NodeReachability>(&api, &node, &path).await.and_then(|found| match &*found.error {
                 "" => Ok(found.tasks),
                 error => Err(ApiError::unavailable(error)),
             })
         };
         match found {
-            Ok(tasks) => NodeReach { tasks, ..reach },
-            Err(error) => NodeReach { error: error.message, ..reach },
+            Ok(tasks) => NodeReachability { tasks, ..reach },
+            Err(error) => NodeReachability { error: error.message, ..reach },
         }
     });
     Ok(Json(found.buffered(CONCURRENT_NODES_MAX).collect().await))

@@ -56,7 +56,7 @@ pub(super) async fn restore(
     let end = body.iter().position(|byte| *byte == b'\n');
     let end = end.ok_or_else(|| ApiError::invalid("expected a passphrase, a line feed and a backup"))?;
     let backup = run_blocking(move || Backup::open(&body[end + 1..], &body[..end])).await?;
-    let created = backup.made;
+    let created = backup.created;
     api.backend.restore(backup, availability, query::is_true(query.force.as_deref())).await?;
     Ok(Json(created.to_string()))
 }

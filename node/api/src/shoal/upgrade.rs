@@ -22,13 +22,13 @@ pub(super) async fn show(State(api): State<Api>) -> Result<Json<Upgrade>, ApiErr
     };
     Ok(Json(Upgrade {
         level: snapshot.level.to_string(),
-        next: if snapshot.level < Level::OWN { Level::OWN.to_string() } else { String::new() },
+        next: if snapshot.level < Level::CURRENT { Level::CURRENT.to_string() } else { String::new() },
         nodes: snapshot.nodes.iter().map(version).collect(),
     }))
 }
 
 /// `POST /shoal/upgrade`: finishes the upgrade to the version of this node.
 pub(super) async fn finish(State(api): State<Api>) -> Result<StatusCode, ApiError> {
-    api.backend.write(Write::RaiseLevel { to: Level::OWN }).await?;
+    api.backend.write(Write::RaiseLevel { to: Level::CURRENT }).await?;
     Ok(StatusCode::OK)
 }

@@ -148,7 +148,7 @@ impl Source<'_> {
         let mut virtual_ips = Vec::new();
         for (id, address) in virtual_addresses(self.store, service) {
             let blocks = self.store.network(id).map_or_else(Vec::new, |state| state.blocks);
-            let Some(block) = blocks.iter().find(|block| block.subnet.holds(address)) else { continue };
+            let Some(block) = blocks.iter().find(|block| block.subnet.contains(address)) else { continue };
             let ipv6 = self.store.ipv6(id).map(|ipv6| format!("{}/{}", ipv6.ipv6_of(address), ipv6.prefix()));
             let addresses = [format!("{address}/{}", block.subnet.prefix())].into_iter().chain(ipv6);
             virtual_ips.extend(addresses.map(|addr| VirtualIp { network_id: id.to_string(), addr }));

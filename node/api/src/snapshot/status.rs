@@ -165,8 +165,8 @@ fn new_voters(facts: &StatusFacts) -> Vec<String> {
 
 /// Returns a reminder if all nodes were upgraded and the cluster still works as the version before.
 fn unfinished_upgrade(facts: &StatusFacts) -> Option<String> {
-    let is_due = facts.level < Level::OWN && !facts.nodes.iter().any(|node| is_behind(node.status.as_ref()));
-    let new = Level::OWN;
+    let is_due = facts.level < Level::CURRENT && !facts.nodes.iter().any(|node| is_behind(node.status.as_ref()));
+    let new = Level::CURRENT;
     let old = facts.level;
     is_due.then(|| {
         format!(
@@ -236,7 +236,7 @@ fn warnings(facts: &StatusFacts) -> Vec<String> {
 
 /// Returns true if a node with this status runs an older version than this one, or one that is not known.
 pub(crate) fn is_behind(status: Option<&NodeStatus>) -> bool {
-    status.and_then(|status| Level::from_version(&status.version)).is_none_or(|level| level < Level::OWN)
+    status.and_then(|status| Level::from_version(&status.version)).is_none_or(|level| level < Level::CURRENT)
 }
 
 #[cfg(test)]
@@ -264,7 +264,7 @@ mod tests {
                 expires_in: Some(Duration::from_millis(2500)),
             }],
             nodes: vec![node(1, NodeState::Ready, Some(5)), node(2, NodeState::Ready, Some(5))],
-            level: Level::OWN,
+            level: Level::CURRENT,
             quarantined: 0,
             failures: Vec::new(),
             notes: Vec::new(),

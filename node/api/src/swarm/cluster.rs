@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 use self::settings::SettingsUpdate;
 use super::require_level;
-use crate::backend::{Founding, GivenAddresses, Joining, Rotation};
+use crate::backend::{AddressOptions, ClusterUpdate, InitOptions, JoinOptions};
 use crate::error::ALREADY_IN_CLUSTER;
 use crate::server::caller::Caller;
 use crate::server::query;
@@ -36,7 +36,7 @@ const SEEDS_MAX: usize = 64;
 const DATA_PATH_PORTS: std::ops::RangeInclusive<u32> = 1024..=49_151;
 
 /// Parses and checks the parameters of a new cluster.
-fn init_options(request: InitRequest) -> Result<Founding, ApiError> {
+fn init_options(request: InitRequest) -> Result<InitOptions, ApiError> {
     let defaults = ClusterObject::first(ClusterId(0), NodeId(0), String::new(), Vec::new(), WallTime(0));
     let SettingsUpdate { mut settings, mut shown, .. } = settings::apply(&request.spec, &defaults)?;
     // Docker's client sends this setting in two places.
@@ -59,10 +59,10 @@ fn init_options(request: InitRequest) -> Result<Founding, ApiError> {
             return Err(ApiError::invalid(text));
         }
     }
-    let addresses = GivenAddresses { listen: request.listen_addr, advertise: request.advertise_addr };
+    let addresses = AddressOptions { listen: request.listen_addr, advertise: request.advertise_addr };
     let cluster = ClusterObject { settings, shown: settings::to_json(&shown), ..defaults };
     cluster.check().map_err(settings::invalid)?;
-    Ok(Founding {
+    Ok(InitOptions {
         settings: cluster.settings,
         shown: cluster.shown,
         availability: availability(&request.availability)?,
@@ -126,9 +126,9 @@ pub(crate) async fn join(State(api): State<Api>, body: String) -> Result<StatusC
             "rpc error: code = InvalidArgument desc = A valid join token is necessary to join this cluster",
         ));
     }
-    let addresses = GivenAddresses { listen: request.listen_addr, advertise: request.advertise_addr };
+    let addresses = AddressOptions { listen: request.listen_addr, advertise: request.advertise_addr };
     let token = request.join_token.trim().to_owned();
-    api.backend.join(Joining { seeds, token, availability, addresses }).await?;
+    api.backend.join(JoinOptions { seeds, token, availability, addresses }).await?;
     Ok(StatusCode::OK)
 }
 
@@ -178,7 +178,7 @@ pub(crate) async fn update(
     let cluster = snapshot.cluster.ok_or_else(settings_missing)?;
     let requested = settings::apply(&spec, &cluster)?;
     let tokens = [(Role::Worker, query.rotate_worker_token), (Role::Manager, query.rotate_manager_token)];
-    let change = Rotation {
+    let change = ClusterUpdate {
         tokens: tokens.into_iter().filter(|(_, on)| query::is_true(on.as_deref())).map(|(role, _)| role).collect(),
         keys: requested.rotates_root,
         unlock_key: query::is_true(query.rotate_manager_unlock_key.as_deref()),

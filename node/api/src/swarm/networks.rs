@@ -18,7 +18,7 @@ use shoal_protocol::spec::{NodeNetwork, ServiceSpec};
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{Kind, ObjectId};
 
-use crate::docker_proxy::Engine;
+use crate::docker_proxy::DockerProxy;
 use crate::docker_proxy::overlay::with_filter;
 use crate::local::prune;
 use crate::server::caller::FromPeer;
@@ -201,7 +201,7 @@ pub(super) async fn disconnect(
 /// The outcome of a request to connect a container to a network, or to disconnect it.
 enum ConnectTarget {
     /// The network belongs to the cluster. Holds the container's engine, the network and the request's body.
-    Overlay(Arc<Engine>, Box<ObjectView>, Bytes),
+    Overlay(Arc<DockerProxy>, Box<ObjectView>, Bytes),
     /// The engine has answered for a network of its own, or there is no engine.
     Handled(Response),
 }
@@ -260,7 +260,7 @@ impl Api {
     }
 
     /// Returns the Docker Engine, unless the request came from a peer.
-    fn engine_for(&self, request: &Request) -> Option<Arc<Engine>> {
+    fn engine_for(&self, request: &Request) -> Option<Arc<DockerProxy>> {
         self.backend.engine().filter(|_| request.extensions().get::<FromPeer>().is_none())
     }
 

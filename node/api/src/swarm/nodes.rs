@@ -99,7 +99,7 @@ pub(crate) async fn drain_or_resume_peer(
         _ => return Err(ApiError::not_found("page", &what)),
     };
     let Some(Extension(FromPeer(id, _))) = peer else { return Err(ApiError::not_found("page", &what)) };
-    api.backend.write(Write::StepAside { id, is_back }).await?;
+    api.backend.write(Write::DrainForShutdown { id, is_back }).await?;
     Ok(StatusCode::OK)
 }
 

@@ -165,7 +165,7 @@ pub(crate) async fn remove(State(api): State<Api>, Path(name): Path<String>) -> 
 impl Api {
     /// Checks a client's spec, and returns it with the identifiers of its networks.
     async fn validate_spec(&self, spec: ServiceSpec, before: Option<&ServiceSpec>) -> Result<ServiceSpec, ApiError> {
-        let is_shared = |spec: &ServiceSpec| volume_sharing::chosen(&spec.labels) == Some(SHARED);
+        let is_shared = |spec: &ServiceSpec| volume_sharing::label_value(&spec.labels) == Some(SHARED);
         if is_shared(&spec) && !before.is_some_and(is_shared) {
             let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
             require_level(level, Level::DATA_RULES, "a volume that replicas share")?;

@@ -59,7 +59,7 @@ pub(super) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>)
     // The planner replaces the tasks that do not match.
     let desired = services.values().filter(|_| checks_current);
     let desired: BTreeMap<ServiceId, Desired> =
-        desired.filter_map(|service| Some((service.id, Desired::now(&service.object, None).ok()?))).collect();
+        desired.filter_map(|service| Some((service.id, Desired::parse(&service.object, None).ok()?))).collect();
     let is_current = |task: &TaskView| desired.get(&task.service).is_some_and(|desired| desired.matches(&task.task));
     let matching = snapshot.tasks.iter().filter(|task| {
         let Some(service) = services.get(&task.service) else { return false };

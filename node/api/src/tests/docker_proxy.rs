@@ -174,7 +174,7 @@ async fn start_as(fake: FakeBackend) -> (Server, Arc<FakeEngine>, tempfile::Temp
     let listener = UnixListener::bind(&path).unwrap();
     tokio::spawn(async move { axum::serve(listener, routes).await });
     let address = format!("unix://{}", path.display()).parse().unwrap();
-    let fake = FakeBackend { engine: Some(Arc::new(Engine::new(address))), ..fake };
+    let fake = FakeBackend { engine: Some(Arc::new(DockerProxy::new(address))), ..fake };
     (Server::start(fake), fake_engine, dir)
 }
 
@@ -414,7 +414,7 @@ async fn tower_call(router: Router, request: Request) -> Result<Response, std::c
 async fn cluster_routes_work_while_the_engine_is_down() {
     let dir = tempfile::tempdir().unwrap();
     let address = format!("unix://{}/nosuch.sock", dir.path().display());
-    let fake = FakeBackend { engine: Some(Arc::new(Engine::new(address.parse().unwrap()))), ..FakeBackend::new() };
+    let fake = FakeBackend { engine: Some(Arc::new(DockerProxy::new(address.parse().unwrap()))), ..FakeBackend::new() };
     let server = Server::start(fake);
     let (parts, _) = server.send_for_parts(Method::HEAD, "/_ping", "").await;
     assert_eq!((parts.status, &parts.headers["api-version"]), (StatusCode::OK, &"1.50".parse().unwrap()));
@@ -427,10 +427,10 @@ async fn cluster_routes_work_while_the_engine_is_down() {
 }
 
 #[tokio::test]
-async fn a_user_with_many_requests_to_the_engine_leaves_room_for_others() {
+async fn a_user_at_the_proxy_limit_does_not_starve_others() {
     let (server, fake_engine, _dir) = start().await;
     let mut held = Vec::new();
-    let Limits { total, own, .. } = crate::docker_proxy::REQUEST_LIMITS;
+    let Limits { total, local_reserve: own, .. } = crate::docker_proxy::REQUEST_LIMITS;
     for _ in 0..total - own {
         let logs = request(Method::GET, "/v1.41/containers/x/logs").body(Body::empty()).unwrap();
         held.push(begin(&server, logs).await);

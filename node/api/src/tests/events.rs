@@ -187,7 +187,7 @@ async fn engine_events_are_merged_in() {
     let path = dir.path().join("docker.sock");
     let asked = Arc::new(AtomicUsize::new(0));
     engine(asked.clone(), &path).await;
-    let engine = Engine::new(format!("unix://{}", path.display()).parse().unwrap());
+    let engine = DockerProxy::new(format!("unix://{}", path.display()).parse().unwrap());
     let server = Server::start(FakeBackend { engine: Some(Arc::new(engine)), ..FakeBackend::new() });
     for (name, time) in [("a", at(-30)), ("b", at(-20)), ("c", at(-10))] {
         server.fake.events.publish(event(name, time));
@@ -207,7 +207,7 @@ async fn engine_events_are_merged_in() {
 #[tokio::test]
 async fn an_unreachable_engine_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = Engine::new(format!("unix://{}/nosuch.sock", dir.path().display()).parse().unwrap());
+    let engine = DockerProxy::new(format!("unix://{}/nosuch.sock", dir.path().display()).parse().unwrap());
     let server = Server::start(FakeBackend { engine: Some(Arc::new(engine)), ..FakeBackend::new() });
     let (status, message) = server.expect_error(Method::GET, "/events?since=1", "").await;
     assert!(status == 503 && message.contains("does not answer"), "{status} {message}");

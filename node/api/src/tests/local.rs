@@ -12,8 +12,8 @@ use shoal_containers::driver::inventory::{
     CheckInfo, ContainerHealth, ContainerInfo, ContainerSizes, ContainerState, ImageDetails,
 };
 use shoal_containers::driver::volumes::{VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
-use shoal_containers::moves::Files;
-use shoal_control::images::Rules;
+use shoal_containers::moves::TarStream;
+use shoal_control::images::GcPolicy;
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::health::HealthStatus;
 use shoal_protocol::image::Reference;
@@ -77,7 +77,7 @@ fn container(number: u32, state: ContainerState, created: WallTime, sizes: bool)
             }],
             is_isolated: false,
         },
-        standing: None,
+        standalone: None,
         image_id: "sha256:6d".to_owned(),
         args: ["sh", "-c", "sleep 1"].map(str::to_owned).to_vec(),
         env: vec!["A=1".to_owned()],
@@ -177,7 +177,7 @@ impl Images for FakeInventory {
         Ok(["1", "broken", "3"].iter().filter_map(|tag| Reference::parse(&format!("{name}:{tag}"))).collect())
     }
 
-    async fn save(&self, images: Vec<String>) -> Result<Files, DriverError> {
+    async fn save(&self, images: Vec<String>) -> Result<TarStream, DriverError> {
         Err(DriverError::NoSuchImage { image: images.join(" "), node: "n1".to_owned() })
     }
 
@@ -185,19 +185,19 @@ impl Images for FakeInventory {
         Ok(Value::Object(image.config).to_string())
     }
 
-    async fn import(&self, _: Files, image: NewImage) -> Result<String, DriverError> {
+    async fn import(&self, _: TarStream, image: NewImage) -> Result<String, DriverError> {
         Err(DriverError::Refused(format!("import {:?}", image.name)))
     }
 
-    async fn layer(&self, _: &str, _: shoal_protocol::NodeId) -> Option<Files> {
+    async fn layer(&self, _: &str, _: shoal_protocol::NodeId) -> Option<TarStream> {
         None
     }
 
-    async fn remove_idle(&self, _: BTreeSet<String>, _: Rules) -> Result<(), DriverError> {
+    async fn remove_unused(&self, _: BTreeSet<String>, _: GcPolicy) -> Result<(), DriverError> {
         Ok(())
     }
 
-    async fn short_of_room(&self, _: Rules) {}
+    async fn await_low_disk_space(&self, _: GcPolicy) {}
 
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError> {
         let layer = |stage| LayerState { digest: "sha256:aabbccddeeff00".to_owned(), bytes: 9, stage };
@@ -220,7 +220,7 @@ impl Images for FakeInventory {
             sender.send_replace(state(LayerStage::Stored));
             Ok(())
         };
-        Ok(Pull { state: receiver, end: work.boxed() })
+        Ok(Pull { state: receiver, result: work.boxed() })
     }
 
     async fn tag(&self, image: &str, name: &str) -> Result<(), DriverError> {

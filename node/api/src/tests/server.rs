@@ -5,7 +5,7 @@ use std::pin::Pin;
 use axum::Router;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
-use shoal_containers::logged::Logged;
+use shoal_containers::log_capture::LogCapture;
 use shoal_control::quota::Limits;
 
 use super::*;
@@ -61,8 +61,8 @@ where
 }
 
 #[tokio::test]
-async fn a_caller_with_many_requests_in_progress_leaves_room_for_others() {
-    let Limits { total, each, own } = REQUEST_LIMITS;
+async fn a_caller_at_its_request_limit_does_not_starve_others() {
+    let Limits { total, per_source: each, local_reserve: own } = REQUEST_LIMITS;
     let router = api(FakeBackend::new());
     let of_node = take_all(&router, FromPeer(OTHER, Role::Manager)).await;
     assert_eq!(of_node.len(), each);
@@ -74,7 +74,7 @@ async fn a_caller_with_many_requests_in_progress_leaves_room_for_others() {
 }
 
 #[tokio::test]
-async fn a_node_that_asks_for_many_checks_of_networks_keeps_no_other_waiting() {
+async fn a_peer_with_many_network_checks_does_not_starve_others() {
     let router = api(FakeBackend::new());
     let endless = || get(&router, FromPeer(OTHER, Role::Worker), "/shoal/networks/check?service=silent");
     let mut greedy: Vec<_> = (0..20).map(|_| Box::pin(endless())).collect();
@@ -128,7 +128,7 @@ async fn a_read_only_socket_shows_the_cluster_and_changes_nothing() {
     ] {
         let response = send(&router, reader.clone(), (method.clone(), path), Body::empty()).await;
         assert_eq!(response.status(), StatusCode::FORBIDDEN, "{method} {path}");
-        let reason = crate::read_refusal(response).await;
+        let reason = crate::read_error_message(response).await;
         assert!(reason.contains("this socket only reads"), "{method} {path}: {reason}");
     }
 }
@@ -163,7 +163,7 @@ async fn a_worker_reads_the_output_of_its_own_services() {
 #[tokio::test]
 async fn mutating_requests_are_logged_with_their_caller() {
     let router = api(FakeBackend::new());
-    let logged = Logged::capture();
+    let logged = LogCapture::capture();
     let client = Identity::TcpClient { address: [10, 0, 0, 9].into(), name: Some("ci".to_owned()) };
     send(&router, unix_caller(1000, false), (Method::DELETE, "/v1.41/services/web"), Body::empty()).await;
     send(&router, Caller { identity: client, read_only: false }, (Method::POST, "/swarm/join"), Body::empty()).await;

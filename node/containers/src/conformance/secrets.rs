@@ -10,7 +10,7 @@ use shoal_control::task::PlannedFile;
 use shoal_protocol::{Kind, ObjectId};
 
 use super::{CALL_TIMEOUT, SLEEP, Suite, text, with_timeout};
-use crate::driver::files::{KnownFiles, TaskFiles, directories};
+use crate::driver::secrets::{StaticFiles, TaskFiles, directories};
 use crate::driver::{LogQuery, LogStream};
 
 fn file(kind: Kind, id: u128, path: &str, (uid, gid, mode): (u32, u32, u32)) -> PlannedFile {
@@ -30,7 +30,7 @@ impl Suite<'_> {
     pub(super) async fn files(&self) -> anyhow::Result<()> {
         let contents = [(1, "hidden\n"), (2, "conf=1\n"), (3, "deep\n")];
         let contents: BTreeMap<_, _> = contents.map(|(id, text)| (ObjectId(id), text.as_bytes().to_vec())).into();
-        let files = TaskFiles::new(self.node.id, Arc::new(KnownFiles(contents)));
+        let files = TaskFiles::new(self.node.id, Arc::new(StaticFiles(contents)));
         // Runs in the container after its start, when the files outside of it are removed.
         let look = "cat /run/secrets/one /two /etc/app/three; \
                     busybox stat -c '%a %u %g' /run/secrets/one /two /etc/app/three; \

@@ -104,7 +104,7 @@ fn dns(plan: &ContainerPlan) -> Dns {
     // The engine asks the network's gateway for names that it does not know. The gateway asks the container's own
     // servers.
     let nameservers = vec![attachment.gateway.to_string()];
-    Dns { nameservers, ..ResolvConf::beside_machine().find_services_with_engine(configured, networks) }
+    Dns { nameservers, ..ResolvConf::from_host_upstream().prefer_services_in_docker(configured, networks) }
 }
 
 /// Returns the security options of a container in the engine's format.
@@ -114,8 +114,8 @@ fn security_options(spec: &ContainerSpec) -> Vec<String> {
     let options = [
         (privileges.no_new_privileges, "no-new-privileges=true"),
         (has_no_label, "label=disable"),
-        (privileges.allows_all_calls(), "seccomp=unconfined"),
-        (privileges.is_without_app_armor(), "apparmor=unconfined"),
+        (privileges.is_seccomp_unconfined(), "seccomp=unconfined"),
+        (privileges.is_app_armor_disabled(), "apparmor=unconfined"),
     ];
     options.into_iter().filter(|(is_set, _)| *is_set).map(|(_, text)| text.to_owned()).collect()
 }

@@ -14,14 +14,14 @@ use bollard::models::ContainerInspectResponse;
 use parking_lot::{Mutex, MutexGuard};
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::plan::LABEL_TASK;
-use shoal_network::overlay::WayOut;
+use shoal_network::overlay::Egress;
 use shoal_protocol::TaskId;
 
 use super::DockerDriver;
 use super::network::EngineNetwork;
 use crate::driver::DriverError;
 use crate::embedded::network::Network;
-use crate::embedded::subnet::Addresses;
+use crate::embedded::network::ipam::AddressPool;
 
 /// Label with a container's addresses on the node's bridge and in its egress network, as in `10.212.7.2=10.0.1.2`.
 const LABEL_EGRESS: &str = "shoal.task.outside";
@@ -33,7 +33,7 @@ pub(super) struct NodeBridge {
 }
 
 struct Allocations {
-    addresses: Addresses,
+    addresses: AddressPool,
     tasks: BTreeMap<TaskId, Ipv4Addr>,
 }
 
@@ -46,7 +46,7 @@ impl NodeBridge {
     pub(super) fn release(&self, task: TaskId) {
         let mut allocations = self.allocations();
         if let Some(address) = allocations.tasks.remove(&task) {
-            allocations.addresses.give_back(address);
+            allocations.addresses.release(address);
         }
     }
 }
@@ -61,14 +61,14 @@ impl DockerDriver {
         let config = &self.config;
         let network = Network::open(&config.data_dir, config.node, config.container_pool, false).await;
         let network = Arc::new(network.map_err(|error| io_failed("failed to create the containers' network", error))?);
-        Network::keep_rules(&network);
+        Network::spawn_rule_repair(&network);
         let labels = self.summaries(None).await?.into_iter().filter_map(|summary| summary.labels);
         let tasks = labels.filter_map(|labels| {
             let (outside, _) = parse_label(labels.get(LABEL_EGRESS)?)?;
             Some((labels.get(LABEL_TASK)?.parse().ok()?, outside))
         });
         let tasks: BTreeMap<TaskId, Ipv4Addr> = tasks.collect();
-        let addresses = Addresses::new(network.subnet(), tasks.values().copied().collect());
+        let addresses = AddressPool::new(network.subnet(), tasks.values().copied().collect());
         Ok(NodeBridge { network, allocations: Mutex::new(Allocations { addresses, tasks }) })
     }
 
@@ -87,7 +87,7 @@ impl DockerDriver {
         &self,
         plan: &ContainerPlan,
         networks: &[EngineNetwork],
-    ) -> Result<Option<WayOut>, DriverError> {
+    ) -> Result<Option<Egress>, DriverError> {
         let attachments = plan.attachments.iter().zip(networks);
         let is_legacy = attachments.clone().any(|(attachment, network)| !attachment.is_internal && !network.has_egress);
         // The engine routes through the network whose name sorts first.
@@ -105,16 +105,16 @@ impl DockerDriver {
             allocations.tasks.insert(plan.task, address);
             address
         };
-        Ok(Some(bridge.network.way_out(address, attachment.address)))
+        Ok(Some(bridge.network.egress(address, attachment.address)))
     }
 
     /// Returns the egress of an existing container.
     pub(super) async fn container_egress(
         &self,
         container: &ContainerInspectResponse,
-    ) -> Result<Option<WayOut>, DriverError> {
+    ) -> Result<Option<Egress>, DriverError> {
         let Some((outside, inside)) = addresses(container) else { return Ok(None) };
-        Ok(Some(self.node_bridge().await?.network.way_out(outside, inside)))
+        Ok(Some(self.node_bridge().await?.network.egress(outside, inside)))
     }
 }
 
@@ -123,7 +123,7 @@ fn io_failed(what: &str, error: io::Error) -> DriverError {
 }
 
 /// Returns the label that stores a container's egress addresses.
-pub(super) fn label(egress: &WayOut) -> (String, String) {
+pub(super) fn label(egress: &Egress) -> (String, String) {
     (LABEL_EGRESS.to_owned(), format!("{}={}", egress.outside, egress.inside))
 }
 

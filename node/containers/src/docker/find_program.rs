@@ -7,7 +7,7 @@ use shoal_protocol::TaskId;
 use shoal_protocol::spec::Mount;
 
 use super::{DockerDriver, status};
-use crate::driver::{DriverError, lookup};
+use crate::driver::{DriverError, path_lookup};
 
 impl DockerDriver {
     /// Fails if the program of a created container is at none of its candidate paths. `volumes` are not mounted yet,
@@ -18,8 +18,9 @@ impl DockerDriver {
         let config = inspected.config.unwrap_or_default();
         let Some(program) = inspected.path.filter(|path| !path.is_empty()) else { return Ok(()) };
         let env = config.env.unwrap_or_default();
-        let search = env.iter().find_map(|variable| variable.strip_prefix("PATH=")).unwrap_or(lookup::PATH_DEFAULT);
-        for place in lookup::places(&program, &config.working_dir.unwrap_or_default(), search) {
+        let search =
+            env.iter().find_map(|variable| variable.strip_prefix("PATH=")).unwrap_or(path_lookup::PATH_DEFAULT);
+        for place in path_lookup::candidates(&program, &config.working_dir.unwrap_or_default(), search) {
             if volumes.iter().any(|volume| Path::new(&place).starts_with(&volume.target)) {
                 return Ok(());
             }
@@ -34,6 +35,6 @@ impl DockerDriver {
                 }
             }
         }
-        Err(DriverError::Invalid(lookup::missing_text(&program)))
+        Err(DriverError::Invalid(path_lookup::not_found_message(&program)))
     }
 }

@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::mpsc;
 
 use super::{create, failed, message, status};
-use crate::driver::{Arrived, DriverError, ImageInfo, PULL_TIMEOUT, RemovedImage};
+use crate::driver::{DriverError, ImageInfo, PULL_TIMEOUT, PullProgress, RemovedImage};
 
 /// Size in bytes of the chunks in which an archive is read, and upper bound on the chunks that wait for the engine.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -40,7 +40,7 @@ pub(super) async fn pull(
     image: &str,
     auth: Option<&RegistryAuth>,
     hostname: &str,
-    arrived: &Arrived,
+    arrived: &PullProgress,
 ) -> Result<(), DriverError> {
     let missing = |reason| DriverError::NotPulled { image: image.to_owned(), node: hostname.to_owned(), reason };
     let (name, tag) = create::name_and_tag(image);

@@ -8,7 +8,7 @@ use shoal_protocol::WallTime;
 use shoal_protocol::spec::NodeNetwork;
 
 use super::{egress, health};
-use crate::driver::data::keeps_data;
+use crate::driver::persistent_data::keeps_data;
 
 pub(super) fn running(id: &str, inspected: &ContainerInspectResponse) -> Running {
     let state = inspected.state.as_ref();

@@ -25,7 +25,7 @@ pub(super) async fn isolate(container: &File) -> io::Result<()> {
         let Some(namespace) = namespace_id(&handle, container).await? else { return Ok(()) };
         let is_foreign = |index: u32| {
             let name = links.iter().find(|link| link.header.index == index).and_then(name_of_link);
-            name.is_some_and(|name| !name.starts_with(bridge::NAMES_BEGIN))
+            name.is_some_and(|name| !name.starts_with(bridge::NAME_PREFIX))
         };
         for link in links.iter().filter(|link| link.attributes.contains(&LinkAttribute::LinkNetNsId(namespace))) {
             let is_on_bridge = link

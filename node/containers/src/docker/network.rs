@@ -17,7 +17,7 @@ use shoal_control::overlay::Attachment;
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::plan::{LABEL_CLUSTER, LABEL_NETWORK};
 use shoal_network::kernel;
-use shoal_network::overlay::{WayOut, bridge, ipv6_of};
+use shoal_network::overlay::{Egress, bridge, ipv6_of};
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{ObjectId, TaskId};
@@ -46,7 +46,7 @@ impl DockerDriver {
         plan: &ContainerPlan,
         container: &str,
         networks: &[EngineNetwork],
-        egress: Option<WayOut>,
+        egress: Option<Egress>,
     ) -> Result<(), DriverError> {
         for (attachment, network) in plan.attachments.iter().zip(networks) {
             let ipam = EndpointIpamConfig {
@@ -67,7 +67,7 @@ impl DockerDriver {
         let Some(egress) = egress else { return Ok(()) };
         self.config
             .overlay
-            .lead_out(plan.task, egress)
+            .add_egress(plan.task, egress)
             .await
             .map_err(|error| DriverError::Refused(format!("failed to set up the container's egress: {error}")))
     }
@@ -84,7 +84,7 @@ impl DockerDriver {
             let namespace = self.open_in_engine(path, OFlags::RDONLY).await?;
             isolate(&namespace).await?;
             if let Some(egress) = self.container_egress(inspected).await.map_err(io::Error::other)? {
-                self.config.overlay.lead_out(task, egress).await?;
+                self.config.overlay.add_egress(task, egress).await?;
             }
             let is_attached = names().any(|name| is_cluster_network(name));
             if is_attached { self.config.overlay.take_over(task, namespace).await } else { Ok(()) }
@@ -108,7 +108,7 @@ impl DockerDriver {
         let network = self.select_network(attachment).await?;
         let bridge = bridge::name(attachment.network, attachment.subnet);
         self.create_network(attachment, &network, &bridge).await?;
-        let connected = self.config.overlay.bridge(attachment, &bridge).await;
+        let connected = self.config.overlay.connect_bridge(attachment, &bridge).await;
         connected.map_err(|error| {
             let name = &attachment.name;
             DriverError::Refused(format!("failed to connect this node to the network {name}: {error}"))
@@ -123,7 +123,7 @@ impl DockerDriver {
         let internal = EngineNetwork { name: internal, has_egress: false };
         // The engine prefers networks with IPv6, whatever their names are: users' own containers would lose their
         // published ports.
-        if attachment.is_internal || ipv6_of(attachment).is_some() || !self.config.overlay.leads_out() {
+        if attachment.is_internal || ipv6_of(attachment).is_some() || !self.config.overlay.has_router_egress() {
             return Ok(internal);
         }
         if self.has_network(&internal.name).await? {
@@ -154,7 +154,7 @@ impl DockerDriver {
         let ipv6 = ipv6_of(attachment).map(|ipv6| {
             // The engine gives the gateway's address to the machine, where no container looks for it: see
             // `overlay::bridge`.
-            block(ipv6.part(attachment.subnet).to_string(), ipv6.ipv6_of(attachment.gateway).to_string())
+            block(ipv6.map_subnet(attachment.subnet).to_string(), ipv6.ipv6_of(attachment.gateway).to_string())
         });
         let enable_ipv6 = ipv6.as_ref().map(|_| true);
         let blocks = [block(attachment.subnet.to_string(), attachment.gateway.to_string())].into_iter().chain(ipv6);
@@ -295,7 +295,7 @@ pub struct EngineNetwork {
 }
 
 /// A part of all names that [`engine_names`] returns.
-pub const IN_ENGINE_NAMES: &str = "shoal-";
+pub const NETWORK_NAME_PREFIX: &str = "shoal-";
 
 /// Prefix of the networks with egress. The engine gives a container's default route and published ports to its network
 /// whose name sorts first, so standalone containers keep them in their own networks.
@@ -304,12 +304,12 @@ const SORT_LAST_PREFIX: &str = "zz-";
 /// Returns the two possible names of the engine's network for a subnet: with egress, and without. Nodes that share an
 /// engine share the network.
 pub fn engine_names(network: ObjectId, name: &str, subnet: Subnet) -> [String; 2] {
-    let internal = format!("{IN_ENGINE_NAMES}{name}-{}", &kernel::digest(&format!("{network} {subnet}"))[..8]);
+    let internal = format!("{NETWORK_NAME_PREFIX}{name}-{}", &kernel::digest(&format!("{network} {subnet}"))[..8]);
     [format!("{SORT_LAST_PREFIX}{internal}"), internal]
 }
 
 fn is_cluster_network(engine_name: &str) -> bool {
-    engine_name.trim_start_matches(SORT_LAST_PREFIX).starts_with(IN_ENGINE_NAMES)
+    engine_name.trim_start_matches(SORT_LAST_PREFIX).starts_with(NETWORK_NAME_PREFIX)
 }
 
 #[cfg(test)]

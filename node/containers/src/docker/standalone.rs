@@ -12,7 +12,7 @@ use bollard::models::{ContainerInspectResponse, EndpointSettings, Network, Netwo
 use bollard::query_parameters::{EventsOptionsBuilder, ListContainersOptionsBuilder};
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use shoal_control::overlay::Attachment;
-use shoal_control::overlay::standalone::{Standalone, StandalonePlace};
+use shoal_control::overlay::standalone::{Standalone, StandaloneEndpoint};
 use shoal_control::task::plan::{LABEL_NETWORK, LABEL_NODE, LABEL_TASK};
 use shoal_protocol::{NodeId, ObjectId, TaskId};
 
@@ -132,11 +132,12 @@ fn standalone(container: &ContainerInspectResponse, bridges: &Bridges, node: Nod
                 names.push(alias.clone());
             }
         }
-        Some((network, StandalonePlace { address, names: if is_running { names } else { Vec::new() } }))
+        Some((network, StandaloneEndpoint { address, names: if is_running { names } else { Vec::new() } }))
     };
     let places: BTreeMap<_, _> = endpoints(container, bridges, node).filter_map(attachment).collect();
     let task = TaskId(u128::from_str_radix(id.get(..32)?, 16).ok()?);
-    (!places.is_empty()).then(|| (task, Standalone { places, servers: upstream_servers(container, bridges) }))
+    (!places.is_empty())
+        .then(|| (task, Standalone { endpoints: places, servers: upstream_servers(container, bridges) }))
 }
 
 /// Returns the upstream DNS servers: those that the user set, without the networks' gateways. `None` means the
@@ -180,12 +181,12 @@ mod tests {
     fn containers_are_found_with_their_addresses_and_names() {
         let (id, found) = read(&attachment(NODE), true, "").unwrap();
         assert_eq!(id.0, 0x0a0a_0a0a_0a0a_0a0a_0a0a_0a0a_0a0a_0a0a);
-        let endpoint = &found.places[&ObjectId(5)];
+        let endpoint = &found.endpoints[&ObjectId(5)];
         assert_eq!(endpoint.address, Ipv4Addr::new(10, 0, 1, 9));
         assert_eq!(endpoint.names, ["shop", "0a0a0a0a0a0a", "buy"]);
         assert_eq!(found.servers, Some(Vec::new()), "it reaches nothing but the network");
         let (_, stopped) = read(&attachment(NODE), false, "").unwrap();
-        assert_eq!(stopped.places[&ObjectId(5)].names, Vec::<String>::new(), "its address stays");
+        assert_eq!(stopped.endpoints[&ObjectId(5)].names, Vec::<String>::new(), "its address stays");
         assert_eq!(read(&attachment(NodeId(8)), true, ""), None, "another node of this engine has it");
         assert_eq!(read(r#""bridge": {}"#, true, ""), None);
     }

@@ -31,21 +31,21 @@ pub struct Program {
     pub stderr: bool,
     /// Initial size of the program's terminal, which then is all three of its streams; `None` means that it has no
     /// terminal.
-    pub terminal: Option<Size>,
+    pub terminal: Option<TerminalSize>,
 }
 
 /// The size of a terminal; zeros mean that it is unknown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Size {
+pub struct TerminalSize {
     /// Height in characters.
     pub rows: u16,
     /// Width in characters.
     pub columns: u16,
 }
 
-impl Size {
+impl TerminalSize {
     /// Resizes a terminal. The kernel notifies its programs by SIGWINCH.
-    pub fn give(self, terminal: &impl AsFd) -> io::Result<()> {
+    pub fn apply_to(self, terminal: &impl AsFd) -> io::Result<()> {
         let size = Winsize { ws_row: self.rows, ws_col: self.columns, ws_xpixel: 0, ws_ypixel: 0 };
         Ok(tcsetwinsize(terminal, size)?)
     }
@@ -76,25 +76,25 @@ pub enum ExecReply {
 pub const REPLY_BYTES_MAX: usize = 64 * 1024;
 
 /// A program that was started in a container.
-pub struct Launched {
+pub struct ExecProcess {
     /// Its process ID, as the node sees it.
     pub pid: u32,
     /// The daemon's end of its standard input, if the client sends any.
-    pub stdin: Option<End>,
+    pub stdin: Option<StdioStream>,
     /// The daemon's end of its standard output, if the client receives it. A terminal has all output here.
-    pub stdout: Option<End>,
+    pub stdout: Option<StdioStream>,
     /// The daemon's end of its standard error, if the client receives it. Always `None` with a terminal.
-    pub stderr: Option<End>,
+    pub stderr: Option<StdioStream>,
     /// The master side of its terminal, if it has one.
     pub terminal: Option<OwnedFd>,
     /// Resolves to the program's exit code when it has exited: 128 + signal if a signal killed it.
-    pub ended: BoxFuture<'static, i32>,
+    pub exit_code: BoxFuture<'static, i32>,
 }
 
 /// The daemon's end of a stream of a program.
-pub struct End(AsyncFd<OwnedFd>);
+pub struct StdioStream(AsyncFd<OwnedFd>);
 
-impl End {
+impl StdioStream {
     /// Wraps a pipe or a terminal, and makes it non-blocking.
     pub fn new(end: OwnedFd) -> io::Result<Self> {
         rustix::io::ioctl_fionbio(&end, true)?;

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use shoal_control::images::Rules;
-pub use shoal_images::archive::Files;
-pub use shoal_images::registry::{Descriptor, Insecure, PlatformName, RegistryError, Resolved};
-pub use shoal_images::{LayerStage, LayerState, Neighbours, NewImage, PullState, PushStep, platform_architecture};
+use shoal_control::images::GcPolicy;
+pub use shoal_images::archive::TarStream;
+pub use shoal_images::registry::{Descriptor, InsecureRegistry, PlatformName, RegistryError, Resolved};
+pub use shoal_images::{LayerPeers, LayerStage, LayerState, NewImage, PullState, PushStep, platform_architecture};
 use shoal_protocol::image::Reference;
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::{NodeId, TaskId};
@@ -21,7 +21,7 @@ pub struct Pull {
     /// Its progress.
     pub state: watch::Receiver<PullState>,
     /// Its result. A failed pull leaves nothing behind.
-    pub end: BoxFuture<'static, Result<(), DriverError>>,
+    pub result: BoxFuture<'static, Result<(), DriverError>>,
 }
 
 /// Manages the images of a node, and talks to registries.
@@ -29,10 +29,10 @@ pub struct Pull {
 pub trait Images: Send + Sync {
     /// Removes the images that nothing needs any more, as the rules say. `wanted` are references of images that
     /// services need. Pulls and new containers go on meanwhile.
-    async fn remove_idle(&self, wanted: BTreeSet<String>, rules: Rules) -> Result<(), DriverError>;
+    async fn remove_unused(&self, wanted: BTreeSet<String>, rules: GcPolicy) -> Result<(), DriverError>;
 
     /// Waits until a pull has left less free space than the rules demand, or has filled the disk.
-    async fn short_of_room(&self, rules: Rules);
+    async fn await_low_disk_space(&self, rules: GcPolicy);
 
     /// Begins to pull an image that a user asks for, with the user's credentials if there are any.
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError>;
@@ -48,17 +48,17 @@ pub trait Images: Send + Sync {
     ) -> Result<BoxStream<'static, Result<PushStep, DriverError>>, DriverError>;
 
     /// Returns images as an archive, as `docker save` does.
-    async fn save(&self, images: Vec<String>) -> Result<Files, DriverError>;
+    async fn save(&self, images: Vec<String>) -> Result<TarStream, DriverError>;
 
     /// Streams a layer to another node, in any compression, even while it is still being downloaded. `None` if this
     /// node lacks it, or is at its limit of uploads.
-    async fn layer(&self, diff_id: &str, to: NodeId) -> Option<Files>;
+    async fn layer(&self, diff_id: &str, to: NodeId) -> Option<TarStream>;
 
     /// Stores the layers of a container's image and its own changes as an image. Returns the identifier.
     async fn commit(&self, task: TaskId, image: NewImage) -> Result<String, DriverError>;
 
     /// Stores a tar archive, compressed or not, as an image of one layer. Returns the identifier.
-    async fn import(&self, files: Files, image: NewImage) -> Result<String, DriverError>;
+    async fn import(&self, files: TarStream, image: NewImage) -> Result<String, DriverError>;
 
     /// Tags an image. An image that had this tag loses it.
     async fn tag(&self, image: &str, name: &str) -> Result<(), DriverError>;

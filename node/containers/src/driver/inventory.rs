@@ -15,14 +15,14 @@ use shoal_protocol::WallTime;
 use shoal_protocol::registry_auth::RegistryAuth;
 
 use super::DriverError;
-use super::by_hand::ByHand;
+use super::container_manager::StandaloneRecord;
+use super::container_ops::ContainerOps;
 use super::images::Images;
-use super::keeper::Standing;
 use super::volumes::Volumes;
 
 /// Access to the containers and images of a node.
 #[async_trait]
-pub trait Inventory: Volumes + Images + ByHand {
+pub trait Inventory: Volumes + Images + ContainerOps {
     /// Lists the containers, ordered by task. With `sizes` it adds up the sizes of their files, which takes longer the
     /// more there are.
     async fn containers(&self, sizes: bool) -> Result<Vec<ContainerInfo>, DriverError>;
@@ -46,7 +46,7 @@ pub struct ContainerInfo {
     /// The plan from which it was created.
     pub plan: ContainerPlan,
     /// `None` for the container of a task.
-    pub standing: Option<Standing>,
+    pub standalone: Option<StandaloneRecord>,
     pub image_id: String,
     /// Program and arguments; never empty.
     pub args: Vec<String>,

@@ -33,9 +33,9 @@ use super::prepare::settings::LogLimits;
 use super::process;
 use super::volumes::VolumeDir;
 use crate::driver::ExecFailure;
-use crate::driver::data::keeps_data;
+use crate::driver::container_manager::StandaloneRecord;
 use crate::driver::inventory::CheckTotals;
-use crate::driver::keeper::Standing;
+use crate::driver::persistent_data::keeps_data;
 
 /// A container to run: its plan, and everything that the image decides.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,7 +95,7 @@ pub struct Bundle {
     pub processes: u64,
     /// `None` for the container of a task.
     #[serde(rename = "standing", default, skip_serializing_if = "Option::is_none")]
-    pub standalone: Option<Standing>,
+    pub standalone: Option<StandaloneRecord>,
 }
 
 /// Creates the directory of a container atomically.
@@ -458,7 +458,8 @@ mod tests {
 
     #[test]
     fn the_standalone_record_keeps_its_stored_name() {
-        let bundle = Bundle { standalone: Some(Standing::default()), ..Bundle::for_test(ContainerSpec::default()) };
+        let bundle =
+            Bundle { standalone: Some(StandaloneRecord::default()), ..Bundle::for_test(ContainerSpec::default()) };
         assert!(serde_json::to_value(bundle).unwrap()["standing"].is_object());
     }
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use shoal_images::registry::Insecure;
+use shoal_images::registry::InsecureRegistry;
 use shoal_network::overlay::Overlay;
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{ClusterId, NodeId};
@@ -22,7 +22,7 @@ pub struct EmbeddedConfig {
     /// The range of the containers' addresses; the node takes one /24 of it.
     pub container_pool: Subnet,
     /// Registries that need neither a valid certificate nor TLS.
-    pub insecure_registries: Vec<Insecure>,
+    pub insecure_registries: Vec<InsecureRegistry>,
     /// The node's part of the cluster's networks.
     pub overlay: Overlay,
     /// The program with the subcommand `supervise`: `shoald` itself. Supervisors run from a copy of it.

@@ -25,21 +25,22 @@ use sha2::{Digest, Sha256};
 use shoal_images::fs::{read_json, write_json};
 use shoal_network::interfaces::disable_ipv6;
 use shoal_network::kernel::{
-    EEXIST, ENODEV, RUNTIME_DIR, create_runtime_dir, delete_link, link_index, name_of_link, unless,
+    EEXIST, ENODEV, RUNTIME_DIR, create_runtime_dir, delete_link, ignore_errno, link_index, name_of_link,
 };
-use shoal_network::overlay::{Overlay, WayOut};
+use shoal_network::overlay::{Egress, Overlay};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
+use self::ipam::{AddressPool, NODE_PREFIX, choose};
 use super::bundle::Bundle;
-use super::subnet::{Addresses, NODE_PREFIX, choose};
 use super::supervisor::network::INTERFACE;
 
 pub mod dns;
 mod firewall;
+pub mod ipam;
 mod nat;
 
 /// Timeout for other nodes of this host to choose their blocks of addresses.
@@ -96,7 +97,7 @@ impl Network {
                 tracing::warn!(%error, "failed to lock the container pool; another node of this host may choose the same subnet");
             }
             let own_index = link_index(&network.handle, &bridge_name(node)).await?;
-            let taken = network.taken(own_index).await?;
+            let taken = network.used_subnets(own_index).await?;
             let seed = Sha256::digest(node.to_string());
             let seed = u32::from_le_bytes([seed[0], seed[1], seed[2], seed[3]]);
             network.subnet = choose(pool, before, seed, &taken)
@@ -123,12 +124,12 @@ impl Network {
     }
 
     /// Returns the containers' subnet if transparent proxying to it works: see [`nat`].
-    pub fn returns_answers(&self) -> Option<Subnet> {
+    pub fn transparent_subnet(&self) -> Option<Subnet> {
         self.is_transparent.load(Ordering::Relaxed).then_some(self.subnet)
     }
 
     /// Returns the reason why containers cannot reach other networks; `None` if they can.
-    pub fn cut_off(&self) -> Option<String> {
+    pub fn egress_problem(&self) -> Option<String> {
         self.egress_problem.lock().clone()
     }
 
@@ -138,9 +139,9 @@ impl Network {
 
     /// Returns a container's egress through the router. `outside` is its address in the node's subnet, and `inside` its
     /// address in the network that has its default route.
-    pub fn way_out(&self, outside: Ipv4Addr, inside: Ipv4Addr) -> WayOut {
-        let machine = self.subnet.host(Addresses::GATEWAY);
-        WayOut { bridge: bridge_name(self.node), machine, outside, inside }
+    pub fn egress(&self, outside: Ipv4Addr, inside: Ipv4Addr) -> Egress {
+        let machine = self.subnet.host(AddressPool::GATEWAY);
+        Egress { bridge: bridge_name(self.node), gateway: machine, outside, inside }
     }
 
     /// Connects a container to its networks, and through them to this machine.
@@ -160,12 +161,12 @@ impl Network {
 
     async fn add_egress(&self, overlay: &Overlay, bundle: &Bundle) -> io::Result<()> {
         let Some(egress) = self.egress_of(bundle) else { return Ok(()) };
-        overlay.lead_out(bundle.plan.task, egress).await
+        overlay.add_egress(bundle.plan.task, egress).await
     }
 
     /// Returns a container's egress, if that goes through the router.
-    pub fn egress_of(&self, bundle: &Bundle) -> Option<WayOut> {
-        bundle.default_route().map(|inside| self.way_out(bundle.address, inside.address))
+    pub fn egress_of(&self, bundle: &Bundle) -> Option<Egress> {
+        bundle.default_route().map(|inside| self.egress(bundle.address, inside.address))
     }
 
     /// Creates a veth pair between the bridge and the network namespace of a process.
@@ -199,7 +200,10 @@ impl Network {
     async fn isolate(&self, name: &str) -> io::Result<()> {
         let Some(index) = link_index(&self.handle, name).await? else { return Ok(()) };
         // The interface vanishes when its container ends, which may be now.
-        unless(ENODEV, self.handle.link().set_port(LinkBridgePort::new(index).isolated(true).build()).execute().await)
+        ignore_errno(
+            ENODEV,
+            self.handle.link().set_port(LinkBridgePort::new(index).isolated(true).build()).execute().await,
+        )
     }
 
     /// Removes a container's interface at once. Without this, the kernel removes it some time after the container's
@@ -238,7 +242,7 @@ impl Network {
             disable_ipv6(&port)?;
             self.isolate(&port).await?;
         }
-        let address = self.subnet.host(Addresses::GATEWAY);
+        let address = self.subnet.host(AddressPool::GATEWAY);
         let address = self.handle.address().add(self.bridge, address.into(), NODE_PREFIX).replace();
         address.execute().await.map_err(io::Error::other)?;
         links.set(LinkUnspec::new_with_index(self.bridge).up().build()).execute().await.map_err(io::Error::other)
@@ -256,7 +260,7 @@ impl Network {
     }
 
     /// Lists the ranges that interfaces and routes of this machine use, except the interface `own_index`.
-    pub async fn taken(&self, own_index: Option<u32>) -> io::Result<Vec<Subnet>> {
+    pub async fn used_subnets(&self, own_index: Option<u32>) -> io::Result<Vec<Subnet>> {
         let mut taken = Vec::new();
         let mut addresses = self.handle.address().get().execute();
         while let Some(message) = addresses.try_next().await.map_err(io::Error::other)? {

@@ -16,7 +16,7 @@ use crate::driver::DriverError;
 /// After the boot, their tasks restart as after a failure.
 ///
 /// The daemon must have exited before: it would start the tasks again.
-pub async fn end_all(data_dir: &Path) -> Result<usize, DriverError> {
+pub async fn stop_all(data_dir: &Path) -> Result<usize, DriverError> {
     let what = "failed to list containers";
     let bundles = match bundle::list(&data_dir.join("containers")) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0), // a node without containers of its own

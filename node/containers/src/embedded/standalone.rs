@@ -1,6 +1,6 @@
-//! Standalone containers of the embedded driver: see [`crate::driver::keeper`].
+//! Standalone containers of the embedded driver: see [`crate::driver::container_manager`].
 //!
-//! Each is a [`Bundle`] with a [`Standing`], in the directory of all containers. They stay when the node leaves its
+//! Each is a [`Bundle`] with a [`StandaloneRecord`], in the directory of all containers. They stay when the node leaves its
 //! cluster, and can start again in the next one. The driver does not list them to the agent.
 //!
 //! [`state_machine`] decides about the life of each container, and [`actions`] carries that out. Events come from
@@ -33,7 +33,7 @@ use super::config::EmbeddedConfig;
 use super::container::attach::PendingAttach;
 use super::container::lifecycle::{self, RunState, read_state};
 use super::error::{blocking, failed};
-use crate::driver::keeper::{LocalEvent, Standing, Surroundings};
+use crate::driver::container_manager::{DaemonHooks, LocalEvent, StandaloneRecord};
 use crate::driver::{DriverError, Exit};
 
 mod actions;
@@ -58,7 +58,7 @@ pub(super) struct StandaloneStore {
     networks: LocalNetworks,
     overlay: Overlay,
     /// `None` unless the watchers run.
-    hooks: Mutex<Option<Arc<Surroundings>>>,
+    hooks: Mutex<Option<Arc<DaemonHooks>>>,
     /// Held while a name or an address in a local network is chosen and stored.
     allocation_lock: tokio::sync::Mutex<()>,
     /// Signals a change of the containers, their names or their addresses.
@@ -113,7 +113,7 @@ impl Container {
         self.bundle.lock().clone()
     }
 
-    fn record(&self) -> Standing {
+    fn record(&self) -> StandaloneRecord {
         self.bundle().standalone.clone().unwrap_or_default()
     }
 
@@ -139,7 +139,7 @@ impl Container {
     }
 
     /// Changes the bundle on disk and then in memory. The caller holds the container's lock.
-    async fn update_bundle(&self, change: impl FnOnce(&mut Bundle, &mut Standing)) -> Result<(), DriverError> {
+    async fn update_bundle(&self, change: impl FnOnce(&mut Bundle, &mut StandaloneRecord)) -> Result<(), DriverError> {
         let before = self.bundle();
         let mut bundle = Bundle::clone(&before);
         let mut record = bundle.standalone.take().unwrap_or_default();
@@ -180,7 +180,7 @@ impl StandaloneStore {
                 lifecycle::stop(&bundle, &state).await?;
             }
             let container = Container::new(directory.clone(), bundle, &read()?);
-            let adopt = |bundle: &mut Bundle, record: &mut Standing| {
+            let adopt = |bundle: &mut Bundle, record: &mut StandaloneRecord| {
                 bundle.cluster = config.cluster;
                 bundle.plan.node = config.node;
                 bundle.cgroup = format!("{}/{task}", node_group(config.node));
@@ -234,7 +234,7 @@ impl StandaloneStore {
         self.all().iter().filter(|container| container.is_running()).map(|container| container.bundle()).collect()
     }
 
-    fn hooks(&self) -> Result<Arc<Surroundings>, DriverError> {
+    fn hooks(&self) -> Result<Arc<DaemonHooks>, DriverError> {
         let hooks = self.hooks.lock().clone().filter(|_| !self.closed.is_cancelled());
         hooks.ok_or_else(|| DriverError::Refused(CLOSING.to_owned()))
     }
@@ -242,7 +242,7 @@ impl StandaloneStore {
     /// Prevents the named volumes of these mounts from moving to another node until the result is dropped.
     async fn admit(&self, mounts: &[Mount]) -> Result<Box<dyn Send>, DriverError> {
         let volumes = mounts.iter().filter(|mount| mount.is_named_volume()).map(|mount| mount.source.clone());
-        let admitting = (self.hooks()?.admit)(volumes.collect());
+        let admitting = (self.hooks()?.admit_volumes)(volumes.collect());
         admitting.await.map_err(DriverError::Refused)
     }
 
@@ -254,7 +254,7 @@ impl StandaloneStore {
 
     fn emit(&self, event: LocalEvent) {
         if let Ok(hooks) = self.hooks() {
-            (hooks.tell)(event);
+            (hooks.emit)(event);
         }
     }
 

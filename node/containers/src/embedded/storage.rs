@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_images::registry::Insecure;
+use shoal_images::registry::InsecureRegistry;
 use shoal_images::{ARCHIVE_BYTES_MAX, ContainerUsage, ImageError, ImageStore, PullError, Puller};
 use shoal_protocol::TaskId;
 use shoal_protocol::registry_auth::RegistryAuth;
@@ -22,8 +22,8 @@ use tokio::sync::{OnceCell, watch};
 use super::bundle::{self, Bundle, BundleDir};
 use super::container::lifecycle::{RunState, read_state};
 use super::error::failed;
-use crate::driver::images::Neighbours;
-use crate::driver::{Arrived, DriverError, ImageInfo, RemovedImage};
+use crate::driver::images::LayerPeers;
+use crate::driver::{DriverError, ImageInfo, PullProgress, RemovedImage};
 
 mod images;
 mod inventory;
@@ -50,21 +50,21 @@ pub struct Storage {
 }
 
 /// The storage of a node, opened at its first use. A node whose containers an engine runs does not use it.
-pub struct StorageOnDemand {
+pub struct LazyStorage {
     data_dir: PathBuf,
     hostname: String,
-    insecure: Vec<Insecure>,
-    neighbours: Option<Arc<dyn Neighbours>>,
+    insecure: Vec<InsecureRegistry>,
+    neighbours: Option<Arc<dyn LayerPeers>>,
     opened: OnceCell<Arc<Storage>>,
 }
 
-impl StorageOnDemand {
+impl LazyStorage {
     /// Stores the arguments for [`Storage::open`]. Without `neighbours`, the node shares no layers with other nodes.
     pub fn new(
         data_dir: &Path,
         hostname: &str,
-        insecure: Vec<Insecure>,
-        neighbours: Option<Arc<dyn Neighbours>>,
+        insecure: Vec<InsecureRegistry>,
+        neighbours: Option<Arc<dyn LayerPeers>>,
     ) -> Self {
         Self {
             data_dir: data_dir.to_owned(),
@@ -79,7 +79,7 @@ impl StorageOnDemand {
     pub async fn get(&self) -> Result<Arc<Storage>, DriverError> {
         let open = async || {
             let storage = Storage::open(&self.data_dir, &self.hostname, self.insecure.clone())?;
-            self.neighbours.iter().for_each(|neighbours| storage.puller.sharing().set_peers(neighbours.clone()));
+            self.neighbours.iter().for_each(|neighbours| storage.puller.peer_exchange().set_peers(neighbours.clone()));
             Ok(Arc::new(storage))
         };
         self.opened.get_or_try_init(open).await.cloned()
@@ -89,7 +89,7 @@ impl StorageOnDemand {
 impl Storage {
     /// Opens the storage in the data directory, and removes what a crash left incomplete. Registries in `insecure` need
     /// neither a valid certificate nor TLS.
-    pub fn open(data_dir: &Path, hostname: &str, insecure: Vec<Insecure>) -> Result<Self, DriverError> {
+    pub fn open(data_dir: &Path, hostname: &str, insecure: Vec<InsecureRegistry>) -> Result<Self, DriverError> {
         if !rustix::process::geteuid().is_root() {
             return Err(DriverError::Refused(
                 "the embedded driver needs root: run shoald as root, or let a Docker engine run containers (--driver docker)"
@@ -197,14 +197,14 @@ impl Storage {
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
-        arrived: &Arrived,
+        arrived: &PullProgress,
     ) -> Result<(), DriverError> {
         let pull = async || {
             let (mut state, mut end) = self.puller.start(image, auth).map_err(self.pull_errors(image))?;
             loop {
                 tokio::select! {
                     ended = &mut end => return ended.map_err(self.pull_errors(image)),
-                    Ok(()) = state.changed() => drop(arrived.send_replace(state.borrow_and_update().arrived())),
+                    Ok(()) = state.changed() => drop(arrived.send_replace(state.borrow_and_update().progress())),
                 }
             }
         };

@@ -243,7 +243,7 @@ fn find_program(root: &rootfs::Root, bundle: &Bundle) -> Result<String, Supervis
 
 /// Compiles a container's seccomp filters.
 fn filters(bundle: &Bundle) -> Result<seccomp::Filters, seccompiler::BackendError> {
-    if bundle.plan.spec.privileges.is_some_and(|privileges| privileges.allows_all_calls()) {
+    if bundle.plan.spec.privileges.is_some_and(|privileges| privileges.is_seccomp_unconfined()) {
         return Ok(seccomp::Filters::default());
     }
     seccomp::Filters::compile(&capabilities::granted(&bundle.plan.spec, limits_devices()))

@@ -19,7 +19,7 @@ use shoal_protocol::spec::mount::{MountKind, Propagation};
 
 use self::device::Device;
 use super::clock::wall_now;
-use crate::driver::{DriverError, make_sources};
+use crate::driver::{DriverError, create_bind_sources};
 
 pub mod device;
 
@@ -151,7 +151,7 @@ pub fn is_common_device(status: &rustix::fs::Stat) -> bool {
 
 /// Checks that this node can provide the mounts of a container.
 pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
-    make_sources(plan)?;
+    create_bind_sources(plan)?;
     for mount in &plan.spec.mounts {
         let driver = mount.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
         let device = driver.map(|driver| Device::parse(&driver.options)).transpose();

@@ -26,7 +26,7 @@ pub(super) fn start(container: &Container, policy: Policy) {
                 tokio::time::sleep(checks.due().since(now())).await;
                 let check_started = now();
                 let (succeeded, output) = check(&policy, &forced_health).await;
-                checks.take_result(&policy, check_started, succeeded, now());
+                checks.record_result(&policy, check_started, succeeded, now());
                 let status = checks.status();
                 health.send_if_modified(|report| {
                     let has_changed = report.as_ref().is_none_or(|report| report.status != status);

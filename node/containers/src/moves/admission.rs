@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use shoal_control::core::Withheld;
+use shoal_control::core::AccessError;
 use shoal_protocol::NodeId;
 
 use super::{MoveError, Moves, Stage, State};
@@ -52,14 +52,14 @@ impl State {
 
     /// Fails if one of a task's volumes is being moved or copied, or failed to arrive. A move to this node learns that
     /// a task waits for it.
-    fn check_moves(&mut self, volumes: &BTreeSet<String>, me: NodeId) -> Result<(), Withheld> {
+    fn check_moves(&mut self, volumes: &BTreeSet<String>, me: NodeId) -> Result<(), AccessError> {
         self.failed.retain(|_, (since, _)| since.elapsed() < FAILED_MOVE_TTL);
         for volume in volumes {
             if let Some((_, reason)) = self.failed.get(volume) {
-                return Err(Withheld::Refused(format!("volume {volume} could not be moved to this node: {reason}")));
+                return Err(AccessError::Refused(format!("volume {volume} could not be moved to this node: {reason}")));
             }
             if self.is_being_backed_up(volume, me) {
-                return Err(Withheld::NotYet(format!("volume {volume} is being copied for a backup")));
+                return Err(AccessError::NotYet(format!("volume {volume} is being copied for a backup")));
             }
             let Some((ticket, record)) = self.hiding_record(volume) else { continue };
             let other = record.other;
@@ -75,7 +75,7 @@ impl State {
                 }
                 Stage::Owned | Stage::Obsolete => continue,
             };
-            return Err(Withheld::NotYet(reason));
+            return Err(AccessError::NotYet(reason));
         }
         Ok(())
     }
@@ -83,19 +83,19 @@ impl State {
 
 impl Moves {
     /// Waits until all `volumes` of a task can be used here, for `ADMIT_TIMEOUT` at most. Fails with
-    /// [`Withheld::NotYet`] if the task has to try again, and with [`Withheld::Refused`] if one of them failed to
+    /// [`AccessError::NotYet`] if the task has to try again, and with [`AccessError::Refused`] if one of them failed to
     /// arrive.
-    pub async fn admit(self: &Arc<Self>, volumes: BTreeSet<String>) -> Result<Admission, Withheld> {
+    pub async fn admit(self: &Arc<Self>, volumes: BTreeSet<String>) -> Result<Admission, AccessError> {
         let deadline = tokio::time::Instant::now() + ADMIT_TIMEOUT;
         let mut changes = self.changed.subscribe();
         loop {
             let reason = match self.try_admit(&volumes) {
                 Ok(()) => return Ok(Admission { moves: self.clone(), volumes }),
-                Err(Withheld::NotYet(reason)) => reason,
+                Err(AccessError::NotYet(reason)) => reason,
                 Err(refused) => return Err(refused),
             };
             if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
-                return Err(Withheld::NotYet(reason));
+                return Err(AccessError::NotYet(reason));
             }
         }
     }
@@ -118,14 +118,14 @@ impl Moves {
         refused.map_or(Ok(()), |(_, reason)| Err(MoveError::Failed(reason.clone())))
     }
 
-    fn try_admit(&self, volumes: &BTreeSet<String>) -> Result<(), Withheld> {
+    fn try_admit(&self, volumes: &BTreeSet<String>) -> Result<(), AccessError> {
         // A task that cannot start must leave no empty volumes here: they would count as a second copy of its data.
         self.lock().check_moves(volumes, self.me)?;
         self.reuse_emptied(volumes);
         let mut state = self.lock();
         state.check_moves(volumes, self.me)?;
         if let Some(volume) = volumes.iter().find(|volume| state.hiding_record(volume).is_some()) {
-            return Err(Withheld::NotYet(format!("old files of volume {volume} on this node are being removed")));
+            return Err(AccessError::NotYet(format!("old files of volume {volume} on this node are being removed")));
         }
         for volume in volumes {
             *state.preparing.entry(volume.clone()).or_default() += 1;

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use super::copy::{Copier, unpack};
 use super::destination::sync;
-use super::{Files, MoveError, Moves, NO_PEER, Record, Stage, Ticket, progress};
+use super::{MoveError, Moves, NO_PEER, Record, Stage, TarStream, Ticket, progress};
 use crate::driver::volumes::{VolumeSettings, Volumes, tree_bytes};
 
 /// Name prefix of copies. The ticket of the offer follows.
@@ -60,7 +60,7 @@ impl Moves {
         let copied = self.copy_offered(name, ticket, progress.clone()).await;
         // Ends the offer, so that the volume's tasks begin again. It was not handed over, so there is nothing to
         // record.
-        let _ = self.declined(ticket, self.me);
+        let _ = self.handle_decline(ticket, self.me);
         match copied {
             Ok(path) => {
                 self.lock().copies.insert(ticket.clone(), path);
@@ -108,7 +108,7 @@ impl Moves {
     /// Returns the files of a volume as an archive that any tar can read. Containers may change them meanwhile, unless
     /// `name` is that of a copy which [`Moves::copy`] made. That copy is removed once it was read, or when the archive
     /// is dropped.
-    pub async fn archive(self: &Arc<Self>, name: &str) -> Result<Files, MoveError> {
+    pub async fn archive(self: &Arc<Self>, name: &str) -> Result<TarStream, MoveError> {
         let copy = name.strip_prefix(COPY_PREFIX).and_then(|ticket| self.lock().copies.remove_entry(ticket));
         let Some((ticket, path)) = copy else {
             let volume = self.find(name).await?;
@@ -123,14 +123,14 @@ impl Moves {
     }
 
     /// Creates a volume from a tar archive. Fails if there is a volume of that name.
-    pub async fn restore(self: &Arc<Self>, name: &str, archive: Files) -> Result<(), MoveError> {
+    pub async fn restore(self: &Arc<Self>, name: &str, archive: TarStream) -> Result<(), MoveError> {
         // The end has to be recorded even if the client disconnects and nobody waits for the result any more.
         let moves = self.clone();
         let name = name.to_owned();
         tokio::spawn(async move { moves.run_restore(&name, archive).await }).await.map_err(io::Error::other)?
     }
 
-    async fn run_restore(&self, name: &str, archive: Files) -> Result<(), MoveError> {
+    async fn run_restore(&self, name: &str, archive: TarStream) -> Result<(), MoveError> {
         let clearing = self.clearing.lock().await;
         self.reuse_emptied(&[name.to_owned()].into());
         if self.hidden().contains(name) {

@@ -12,7 +12,7 @@ use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::MoveProgress;
 use tokio::sync::watch;
 
-use super::{Files, MoveError, Moves, Ticket};
+use super::{MoveError, Moves, TarStream, Ticket};
 
 /// The volume is copied repeatedly while its containers run, until one copy took less than `CONVERGED_COPY_TIME` or
 /// there were `PRECOPY_ROUNDS_MAX`. More copies would not shorten the last one, for which the containers have to stop.
@@ -92,7 +92,7 @@ impl Copier {
 }
 
 /// Unpacks files as they arrive.
-pub(super) async fn unpack(files: Files, to: PathBuf, durably: bool) -> Result<(), MoveError> {
+pub(super) async fn unpack(files: TarStream, to: PathBuf, durably: bool) -> Result<(), MoveError> {
     let files = blocking_reader(files);
     let unpack = move || unpack_volume(files, &to, durably);
     let unpacked = tokio::task::spawn_blocking(unpack).await.map_err(io::Error::other)?;

@@ -255,7 +255,7 @@ impl ReceiveJob {
         // The record is deleted if the other node is removed from the cluster: the copy here is the volume then.
         let is_source_removed = || !moves.lock().records.contains_key(ticket);
         while !is_source_removed() {
-            match moves.sources.give(self.record.other, ticket).await {
+            match moves.sources.hand_over(self.record.other, ticket).await {
                 Ok(()) => break,
                 Err(MoveError::Unreachable(reason)) => self.wait_to_retry(&reason).await,
                 Err(error) => return Err(error),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use shoal_images::archive::{Snapshot, pack_changes, stream_from_writer};
 use shoal_protocol::NodeId;
 
-use super::{Files, MoveError, Moves, Record, Stage, Ticket};
+use super::{MoveError, Moves, Record, Stage, TarStream, Ticket};
 use crate::driver::volumes::{VolumeInfo, Volumes};
 
 /// Upper bound on the volumes that a node offers at a time. A new offer beyond it replaces an idle one.
@@ -124,7 +124,7 @@ impl Moves {
         requester: NodeId,
         base_copy: u64,
         is_final: bool,
-    ) -> Result<(u64, Files), MoveError> {
+    ) -> Result<(u64, TarStream), MoveError> {
         let volume = self.find(&self.offered(ticket, requester)?).await?;
         if is_final {
             // Set before the check for containers: a container that is created after the check clears the flag again.
@@ -168,7 +168,7 @@ impl Moves {
 
     /// Hands an offered volume over to the node `requester`, which owns it from then on. Fails if a container uses the
     /// volume or was created with it since the final copy. Idempotent.
-    pub async fn give(&self, ticket: &str, requester: NodeId) -> Result<(), MoveError> {
+    pub async fn hand_over(&self, ticket: &str, requester: NodeId) -> Result<(), MoveError> {
         let is_given =
             |record: &&Record| record.other == requester && matches!(record.stage, Stage::HandedOver | Stage::Obsolete);
         let given = self.lock().records.get(ticket).filter(is_given).cloned();
@@ -202,7 +202,7 @@ impl Moves {
     }
 
     /// Handles the other node's confirmation that it owns a volume: the files here can be removed.
-    pub fn confirmed(&self, ticket: &str, requester: NodeId) -> Result<(), MoveError> {
+    pub fn handle_confirm(&self, ticket: &str, requester: NodeId) -> Result<(), MoveError> {
         let record = self.lock().records.get(ticket).filter(|record| record.other == requester).cloned();
         match record {
             Some(record) if record.stage == Stage::HandedOver => self
@@ -214,7 +214,7 @@ impl Moves {
 
     /// Handles the other node's refusal of a volume: the volume stays here, even if it was handed over. Fails if that
     /// cannot be recorded. The other node keeps its copy until this has succeeded.
-    pub fn declined(&self, ticket: &str, requester: NodeId) -> Result<(), MoveError> {
+    pub fn handle_decline(&self, ticket: &str, requester: NodeId) -> Result<(), MoveError> {
         let mut state = self.lock();
         state.offers.retain(|other, offer| other != ticket || offer.to != requester);
         let is_given = state

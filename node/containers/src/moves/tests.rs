@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, stream};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use shoal_control::core::Withheld;
+use shoal_control::core::AccessError;
 use shoal_images::fs::remove_tree;
 use shoal_protocol::TaskId;
 use tempfile::TempDir;
@@ -180,32 +180,32 @@ fn single_ticket(ticket: &str) -> (Ticket, BTreeSet<Ticket>) {
 struct Link(Arc<Pair>, NodeId);
 
 #[async_trait]
-impl Sources for Link {
+impl SourceClient for Link {
     async fn files(
         &self,
         node: NodeId,
         ticket: &str,
         base_copy: u64,
         is_final: bool,
-    ) -> Result<(u64, Files), MoveError> {
+    ) -> Result<(u64, TarStream), MoveError> {
         let (copy, files) = self.0.deliver_request(node)?.files(ticket, self.1, base_copy, is_final).await?;
         let whole: BytesMut = files.map(|chunk| chunk.unwrap()).collect::<Vec<_>>().await.concat().as_slice().into();
         let whole = self.0.deliver_response(whole.freeze())?;
         Ok((copy, stream::iter([Ok(whole)]).boxed()))
     }
 
-    async fn give(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
-        self.0.deliver_request(node)?.give(ticket, self.1).await?;
+    async fn hand_over(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
+        self.0.deliver_request(node)?.hand_over(ticket, self.1).await?;
         self.0.deliver_response(())
     }
 
     async fn confirm(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
-        self.0.deliver_request(node)?.confirmed(ticket, self.1)?;
+        self.0.deliver_request(node)?.handle_confirm(ticket, self.1)?;
         self.0.deliver_response(())
     }
 
     async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
-        self.0.deliver_request(node)?.declined(ticket, self.1)?;
+        self.0.deliver_request(node)?.handle_decline(ticket, self.1)?;
         self.0.deliver_response(())
     }
 }
@@ -247,7 +247,7 @@ async fn a_volume_moves_once_its_containers_have_ended() {
     use_volume(&pair, Some(TaskId(1)));
     let from = pair.on(A).unwrap();
     let to = pair.on(B).unwrap();
-    let reported = Moves::watch(Some(&from), Reported::new());
+    let reported = Moves::watch(Some(&from), ReportedVolumes::new());
     let ticket = from.offer("db", B).await.unwrap();
     let mut progress = to.receive_volume("db", A, single_ticket(&ticket)).await.unwrap();
     progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
@@ -260,7 +260,7 @@ async fn a_volume_moves_once_its_containers_have_ended() {
     write(&pair, "one and two");
     pair.drivers[0].users.lock()[0].has_ended = true;
     assert!(waiting.await.is_ok());
-    progress.wait_for(MoveProgress::is_over).await.unwrap();
+    progress.wait_for(MoveProgress::is_finished).await.unwrap();
     assert_eq!((pair.has(A).await, pair.has(B).await, read(&pair, B)), (false, true, "one and two".to_owned()));
     let left = pair.drivers[0].directory.path().join("db");
     wait_until("the files of the other node are removed", async || fs::read_dir(&left).unwrap().next().is_none()).await;
@@ -276,14 +276,14 @@ async fn a_volume_stays_if_its_task_cannot_start_on_the_other_node() {
     use_volume(&pair, Some(TaskId(1)));
     let from = pair.on(A).unwrap();
     let to = pair.on(B).unwrap();
-    let reported = Moves::watch(Some(&from), Reported::new());
+    let reported = Moves::watch(Some(&from), ReportedVolumes::new());
     let ticket = from.offer("db", B).await.unwrap();
     let mut progress = to.receive_volume("db", A, single_ticket(&ticket)).await.unwrap();
     progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
     to.finish(&ticket).unwrap();
     wait_until("everybody is told where it goes", async || reported.borrow().get("db") == Some(&Some(B))).await;
     to.refuse(["db".to_owned()].into(), "No such image");
-    let end = progress.wait_for(MoveProgress::is_over).await.unwrap().clone();
+    let end = progress.wait_for(MoveProgress::is_finished).await.unwrap().clone();
     assert_eq!((end.stage.as_str(), end.error.as_str()), ("failed", "No such image"));
     wait_until("it goes nowhere any more", async || reported.borrow().get("db") == Some(&None)).await;
     assert!(pair.has(A).await && !pair.has(B).await);
@@ -292,7 +292,7 @@ async fn a_volume_stays_if_its_task_cannot_start_on_the_other_node() {
 #[tokio::test]
 async fn volumes_are_not_missed_while_a_restarted_node_still_lists_them() {
     let pair = Pair::running();
-    let before = Reported::from([("db".to_owned(), None)]);
+    let before = ReportedVolumes::from([("db".to_owned(), None)]);
     let reported = Moves::watch(pair.on(A).as_ref(), before.clone());
     assert_eq!(*reported.borrow(), before);
     wait_until("the volumes are listed", async || reported.borrow().is_empty()).await;
@@ -314,11 +314,13 @@ async fn a_task_is_refused_if_its_volume_failed_to_arrive() {
     wait_until("its tasks are sent back", async || from.lock().offers.is_empty()).await;
     let to = pair.on(B).unwrap();
     let wanted = || to.admit(["db".to_owned()].into());
-    let _reported = Moves::watch(Some(&to), Reported::new());
+    let _reported = Moves::watch(Some(&to), ReportedVolumes::new());
     wait_until("what had come of it is removed", async || !pair.drivers[1].directory.path().join("db").exists()).await;
     for _ in 0..2 {
         // Each attempt is refused, because the task would start without its data.
-        assert!(matches!(wanted().await, Err(Withheld::Refused(reason)) if reason.contains("this node was restarted")));
+        assert!(
+            matches!(wanted().await, Err(AccessError::Refused(reason)) if reason.contains("this node was restarted"))
+        );
     }
     assert!(pair.has(A).await);
 }
@@ -337,10 +339,10 @@ async fn a_refused_task_leaves_no_empty_volume() {
     pair.kill(1);
     pair.start(1);
     let to = pair.on(B).unwrap();
-    let _reported = Moves::watch(Some(&to), Reported::new());
+    let _reported = Moves::watch(Some(&to), ReportedVolumes::new());
     let is_emptied = || to.lock().records.get(&ticket).is_some_and(|record| record.is_emptied);
     wait_until("the copy is emptied, and remains", async || is_emptied() && to.lock().clearing.is_none()).await;
-    assert!(matches!(to.admit(["db".to_owned()].into()).await, Err(Withheld::Refused(_))));
+    assert!(matches!(to.admit(["db".to_owned()].into()).await, Err(AccessError::Refused(_))));
     assert_eq!((pair.has(A).await, pair.has(B).await), (true, false));
 }
 
@@ -352,13 +354,13 @@ async fn a_volume_handed_over_to_a_removed_node_is_reclaimed() {
     let ticket = from.offer("db", B).await.unwrap();
     let (_, files) = from.files(&ticket, B, 0, true).await.unwrap();
     files.for_each(|_| std::future::ready(())).await;
-    assert_eq!(from.give(&ticket, A).await, Err(MoveError::Unknown), "it is for one node alone");
-    from.give(&ticket, B).await.unwrap();
+    assert_eq!(from.hand_over(&ticket, A).await, Err(MoveError::Unknown), "it is for one node alone");
+    from.hand_over(&ticket, B).await.unwrap();
     assert!(!pair.has(A).await);
     pair.kill(0);
     pair.start(0);
     assert!(!pair.has(A).await, "a restart forgets nothing");
-    pair.on(A).unwrap().part_from(&[B].into());
+    pair.on(A).unwrap().handle_removed_nodes(&[B].into());
     assert!(pair.has(A).await);
 }
 
@@ -370,12 +372,12 @@ async fn a_volume_that_was_declined_stays_even_if_it_was_handed_over() {
     let ticket = from.offer("db", B).await.unwrap();
     let (_, files) = from.files(&ticket, B, 0, true).await.unwrap();
     files.for_each(|_| std::future::ready(())).await;
-    from.give(&ticket, B).await.unwrap();
-    from.declined(&ticket, A).unwrap();
+    from.hand_over(&ticket, B).await.unwrap();
+    from.handle_decline(&ticket, A).unwrap();
     assert!(!pair.has(A).await, "only the other node may decline it");
-    from.declined(&ticket, B).unwrap();
+    from.handle_decline(&ticket, B).unwrap();
     assert!(pair.has(A).await);
-    assert_eq!(from.give(&ticket, B).await, Err(MoveError::Unknown));
+    assert_eq!(from.hand_over(&ticket, B).await, Err(MoveError::Unknown));
 }
 
 /// Records outlive updates of the daemon.
@@ -398,11 +400,11 @@ async fn a_volume_that_was_used_since_the_last_copy_stays() {
     write(&pair, "one");
     let from = pair.on(A).unwrap();
     let ticket = from.offer("db", B).await.unwrap();
-    assert!(from.give(&ticket, B).await.is_err(), "it was never copied as a whole");
+    assert!(from.hand_over(&ticket, B).await.is_err(), "it was never copied as a whole");
     let (_, files) = from.files(&ticket, B, 0, true).await.unwrap();
     files.for_each(|_| std::future::ready(())).await;
     drop(from.admit(["db".to_owned()].into()).await.unwrap_or_else(|_| panic!("it is there")));
-    assert!(matches!(from.give(&ticket, B).await, Err(MoveError::InUse(_))));
+    assert!(matches!(from.hand_over(&ticket, B).await, Err(MoveError::InUse(_))));
 }
 
 /// One node crashes at any point of the move and comes back. Afterwards exactly one node has the complete volume, and
@@ -419,7 +421,7 @@ async fn a_volume_is_whole_on_exactly_one_node() {
         let mut progress = to.receive_volume("db", A, single_ticket(&ticket)).await.unwrap();
         let _ = to.finish(&ticket);
         // A node that crashed reports no end of the move, so this does not wait for long.
-        let _ = tokio::time::timeout(Duration::from_millis(50), progress.wait_for(MoveProgress::is_over)).await;
+        let _ = tokio::time::timeout(Duration::from_millis(50), progress.wait_for(MoveProgress::is_finished)).await;
         pair.crash_at.lock().take();
         for node in 0..2 {
             pair.kill(node);
@@ -429,7 +431,7 @@ async fn a_volume_is_whole_on_exactly_one_node() {
         let (holder, other) = if pair.has(A).await { (A, B) } else { (B, A) };
         assert_eq!(read(&pair, holder), "one", "{case}");
         if is_gone {
-            pair.on(holder).unwrap().part_from(&[other].into());
+            pair.on(holder).unwrap().handle_removed_nodes(&[other].into());
             assert!(pair.has(holder).await, "{case}");
             continue;
         }
@@ -459,7 +461,7 @@ async fn move_both(pair: &Pair, from: NodeId, to: NodeId) {
     }
     for progress in &mut reported {
         // A node that crashed reports no end of the move, so this does not wait for long.
-        let _ = tokio::time::timeout(Duration::from_millis(100), progress.wait_for(MoveProgress::is_over)).await;
+        let _ = tokio::time::timeout(Duration::from_millis(100), progress.wait_for(MoveProgress::is_finished)).await;
     }
 }
 
@@ -471,7 +473,7 @@ async fn settled(pair: &Arc<Pair>, case: &str) -> NodeId {
     wait_until("nothing of the dead daemons goes on", async || pair.killed.lock().iter().all(is_gone)).await;
     for node in 0..2 {
         pair.start(node);
-        drop(Moves::watch(pair.on([A, B][node]).as_ref(), Reported::new()));
+        drop(Moves::watch(pair.on([A, B][node]).as_ref(), ReportedVolumes::new()));
     }
     let both: BTreeSet<String> = BOTH.map(str::to_owned).into();
     let waits = |node| pair.on(node).unwrap().lock().records.values().any(|record| record.stage != Stage::Obsolete);
@@ -552,17 +554,17 @@ async fn a_late_cleaner_leaves_the_files_of_a_task_alone() {
     pair.drivers[0].users.lock()[0].has_ended = true;
     let from = pair.on(A).unwrap();
     let to = pair.on(B).unwrap();
-    let _reported = Moves::watch(Some(&from), Reported::new());
+    let _reported = Moves::watch(Some(&from), ReportedVolumes::new());
     let ticket = from.offer("db", B).await.unwrap();
     let mut progress = to.receive_volume("db", A, single_ticket(&ticket)).await.unwrap();
     to.finish(&ticket).unwrap();
-    progress.wait_for(MoveProgress::is_over).await.unwrap();
+    progress.wait_for(MoveProgress::is_finished).await.unwrap();
     wait_until("the volume is emptied, and remains", async || from.lock().emptied.contains_key(&ticket)).await;
 
     // The cleaner looks again, and its driver takes its time. Meanwhile a task begins with a new volume of that name.
     let slow = pair.drivers[0].is_slow.lock().await;
     let before = pair.drivers[0].requests.load(Ordering::SeqCst);
-    from.look_again();
+    from.refresh();
     wait_until("both listings wait", async || pair.drivers[0].requests.load(Ordering::SeqCst) >= before + 2).await;
     let begins = async {
         let admitted = from.admit(["db".to_owned()].into()).await.unwrap_or_else(|_| panic!("the volume is free"));
@@ -577,7 +579,7 @@ async fn a_late_cleaner_leaves_the_files_of_a_task_alone() {
         std::task::Poll::Pending => begins.await,
     };
     let before = pair.drivers[0].requests.load(Ordering::SeqCst);
-    from.look_again();
+    from.refresh();
     wait_until("the cleaner is done", async || pair.drivers[0].requests.load(Ordering::SeqCst) > before).await;
     drop(from.clearing.lock().await);
     assert_eq!(read(&pair, A), "two");
@@ -589,7 +591,7 @@ fn all_volumes(pair: &Pair) -> Vec<String> {
     entries.map(|name| name.into_string().unwrap()).filter(|name| name != DIRECTORY).collect()
 }
 
-async fn read_archive(archive: Files) -> String {
+async fn read_archive(archive: TarStream) -> String {
     let archive = archive.map(|chunk| chunk.unwrap()).collect::<Vec<_>>().await.concat();
     let mut archive = tar::Archive::new(&archive[..]);
     let mut rows =
@@ -603,7 +605,7 @@ async fn a_backup_stops_the_volumes_tasks_for_the_last_changes_only() {
     write(&pair, "one");
     use_volume(&pair, Some(TaskId(1)));
     let moves = pair.on(A).unwrap();
-    let reported = Moves::watch(Some(&moves), Reported::new());
+    let reported = Moves::watch(Some(&moves), ReportedVolumes::new());
     let mut progress = moves.copy("db").await.unwrap();
     progress.wait_for(|progress| progress.stage == "waiting").await.unwrap();
     wait_until("the managers are told to end its tasks", async || reported.borrow().get("db") == Some(&Some(A))).await;
@@ -612,7 +614,7 @@ async fn a_backup_stops_the_volumes_tasks_for_the_last_changes_only() {
     assert!(futures::poll!(&mut next).is_pending(), "a new task would change the files");
     write(&pair, "one and two");
     pair.drivers[0].users.lock()[0].has_ended = true;
-    let copy = progress.wait_for(MoveProgress::is_over).await.unwrap().copy.clone();
+    let copy = progress.wait_for(MoveProgress::is_finished).await.unwrap().copy.clone();
     assert!(next.await.is_ok(), "tasks begin before the archive is read");
     wait_until("the managers are told that they may", async || reported.borrow().get("db") == Some(&None)).await;
     write(&pair, "three");
@@ -629,7 +631,7 @@ async fn no_copy_outlives_its_backup() {
         write(&pair, &"one".repeat(1 << 20));
         use_volume(&pair, Some(TaskId(1)));
         let moves = pair.on(A).unwrap();
-        let mut reported = Moves::watch(Some(&moves), Reported::new());
+        let mut reported = Moves::watch(Some(&moves), ReportedVolumes::new());
         let mut progress = moves.copy("db").await.unwrap();
         progress.wait_for(|progress| progress.stage == "waiting").await.unwrap();
         assert_eq!(all_volumes(&pair).len(), 2);
@@ -638,11 +640,11 @@ async fn no_copy_outlives_its_backup() {
             "the daemon restarts" => {
                 pair.kill(0);
                 pair.start(0);
-                reported = Moves::watch(pair.on(A).as_ref(), Reported::new());
+                reported = Moves::watch(pair.on(A).as_ref(), ReportedVolumes::new());
             }
             _ => {
                 pair.drivers[0].users.lock().clear();
-                let copy = progress.wait_for(MoveProgress::is_over).await.unwrap().copy.clone();
+                let copy = progress.wait_for(MoveProgress::is_finished).await.unwrap().copy.clone();
                 moves.archive(&copy).await.unwrap().next().await.unwrap().unwrap();
             }
         }
@@ -664,7 +666,7 @@ async fn a_backup_refuses_a_volume_that_a_standalone_container_uses() {
 async fn a_copy_that_filled_the_disk_is_removed() {
     let pair = Pair::running();
     let moves = pair.on(A).unwrap();
-    let _reported = Moves::watch(Some(&moves), Reported::new());
+    let _reported = Moves::watch(Some(&moves), ReportedVolumes::new());
     let records = pair.drivers[0].directory.path().join(DIRECTORY);
     let filling = stream::once(async move {
         // No record can be written any more, as on a full disk.

@@ -42,7 +42,7 @@ pub fn allocate(block: &Block, now: &Shares, nodes: &BTreeMap<NodeId, Need>, ser
         }
     }
     let is_kept =
-        |(service, address): &(&ServiceId, &Ipv4Addr)| services.contains(service) && block.subnet.holds(**address);
+        |(service, address): &(&ServiceId, &Ipv4Addr)| services.contains(service) && block.subnet.contains(**address);
     next.services = now.services.iter().filter(is_kept).map(|(service, address)| (*service, *address)).collect();
     let mut free = FreeRanges::new(block, &next);
     for service in services {
@@ -66,13 +66,13 @@ pub fn allocate(block: &Block, now: &Shares, nodes: &BTreeMap<NodeId, Need>, ser
 
 /// Returns whether less than 1/[`LOW_WATERMARK_DIVISOR`] of the addresses in a block are free. Nodes then return unused
 /// shares, and no address is quarantined.
-pub fn is_tight(block: &Block, shares: &Shares) -> bool {
-    let (left, all) = free(block, shares);
+pub fn is_nearly_full(block: &Block, shares: &Shares) -> bool {
+    let (left, all) = count_free(block, shares);
     left * LOW_WATERMARK_DIVISOR < all
 }
 
 /// Returns the number of free addresses in a block and the number of all that can be assigned.
-pub fn free(block: &Block, shares: &Shares) -> (u64, u64) {
+pub fn count_free(block: &Block, shares: &Shares) -> (u64, u64) {
     let count = |free: &FreeRanges| free.ranges.iter().map(|(from, to)| to - from).sum();
     (count(&FreeRanges::new(block, shares)), count(&FreeRanges::new(block, &Shares::default())))
 }
@@ -216,7 +216,7 @@ mod tests {
         let block = Block { gateway, range, subnet: "10.0.1.0/24".parse().unwrap() };
         let shares = allocate(&block, &Shares::default(), &needs(&[99]), &BTreeSet::new());
         assert_eq!(shown(&shares), ["10.0.1.2/31 10.0.1.6/31 10.0.1.1/32 10.0.1.4/32"]);
-        assert_eq!(free(&block, &shares), (0, 6));
+        assert_eq!(count_free(&block, &shares), (0, 6));
         assert_eq!(
             allocate(&block, &shares, &needs(&[99, 1]), &BTreeSet::from([ServiceId(1)])),
             shares,
@@ -252,7 +252,7 @@ mod tests {
                 let unique: BTreeSet<Ipv4Addr> = all.into_iter().collect();
                 prop_assert_eq!(unique.len() as u64, count);
                 prop_assert!(unique.iter().all(|address| (2..127).contains(&address.octets()[3])));
-                prop_assert_eq!(free(&block, &shares).0 + count, 125);
+                prop_assert_eq!(count_free(&block, &shares).0 + count, 125);
             }
         }
     }

@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 
 use shoal_protocol::NodeId;
-use shoal_protocol::catalog::{Position, Proposal, Report};
+use shoal_protocol::catalog::{HistoryReport, Position, Proposal};
 
 /// Reports of voters that accept no proposal of an earlier epoch any more.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Takeover {
-    reports: BTreeMap<NodeId, Report>,
+    reports: BTreeMap<NodeId, HistoryReport>,
 }
 
 /// The next step of a takeover.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Next {
+pub enum TakeoverStep {
     /// More reports are needed.
-    Ask,
+    NeedReports,
     /// This node has applied more writes than the caller, which has to fetch the missing records from it first.
     CatchUp(NodeId),
     /// The caller's state is complete. The proposal that follows it, if there is one, may have been decided.
@@ -24,12 +24,12 @@ pub enum Next {
 
 impl Takeover {
     /// Adds a voter's report. Only the first report of each node counts.
-    pub fn reported(&mut self, node: NodeId, report: Report) {
+    pub fn add_report(&mut self, node: NodeId, report: HistoryReport) {
         self.reports.entry(node).or_insert(report);
     }
 
     /// Returns whether a node has reported.
-    pub fn has(&self, node: NodeId) -> bool {
+    pub fn has_report(&self, node: NodeId) -> bool {
         self.reports.contains_key(&node)
     }
 
@@ -38,16 +38,16 @@ impl Takeover {
     /// A write that was decided, or still can be, is in at least one report of any majority: it is applied there, or it
     /// is pending after the newest applied write. If there are several such proposals, the one with the greatest ballot
     /// counts, as in Paxos.
-    pub fn next(&self, need: usize, applied: Position) -> Next {
+    pub fn next(&self, need: usize, applied: Position) -> TakeoverStep {
         if self.reports.len() < need {
-            return Next::Ask;
+            return TakeoverStep::NeedReports;
         }
         let newest = self.reports.iter().max_by_key(|(_, report)| report.applied);
         if let Some((&node, _)) = newest.filter(|(_, report)| report.applied > applied) {
-            return Next::CatchUp(node);
+            return TakeoverStep::CatchUp(node);
         }
         let pending = self.reports.values().filter_map(|report| report.pending.as_ref());
         let on_top = pending.filter(|proposal| proposal.after == applied);
-        Next::Finish(on_top.max_by_key(|proposal| proposal.ballot).cloned())
+        TakeoverStep::Finish(on_top.max_by_key(|proposal| proposal.ballot).cloned())
     }
 }

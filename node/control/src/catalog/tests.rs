@@ -16,7 +16,7 @@ fn proposal(epoch: u64, after: u64, seq: u64) -> Proposal {
 
 /// Returns a voter that has everything up to write 3 and stores the proposal of write 4.
 fn voter() -> History {
-    History::new(Report { applied: at(3), pending: Some(proposal(1, 3, 4)) })
+    History::new(HistoryReport { applied: at(3), pending: Some(proposal(1, 3, 4)) })
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn a_voter_stores_a_proposal_only_on_top_of_its_predecessor() {
 fn a_decision_elsewhere_ends_an_undecided_proposal() {
     let mut voter = voter();
     assert!(voter.decided(at(3), at(5)));
-    assert_eq!(voter.report(), &Report { applied: at(5), pending: None });
+    assert_eq!(voter.report(), &HistoryReport { applied: at(5), pending: None });
     assert!(!voter.decided(at(3), at(5)), "known already");
 }
 
@@ -52,33 +52,33 @@ fn decided_writes_may_arrive_before_their_predecessors() {
     assert!(!voter.decided(at(6), at(7)));
     assert_eq!(voter.applied(), at(3));
     assert!(voter.caught_up(at(5)));
-    assert_eq!(voter.report(), &Report { applied: at(7), pending: None });
+    assert_eq!(voter.report(), &HistoryReport { applied: at(7), pending: None });
     assert!(!voter.caught_up(at(6)), "never back");
 }
 
 #[test]
 fn a_new_holder_finishes_what_may_have_been_decided() {
-    let report = |applied, pending| Report { applied: at(applied), pending };
+    let report = |applied, pending| HistoryReport { applied: at(applied), pending };
     for (name, reports, applied, want) in [
-        ("too few", vec![report(3, None)], 3, Next::Ask),
-        ("nothing is open", vec![report(3, None), report(2, None)], 3, Next::Finish(None)),
-        ("somebody knows more", vec![report(3, None), report(2, None)], 2, Next::CatchUp(NodeId(0))),
+        ("too few", vec![report(3, None)], 3, TakeoverStep::NeedReports),
+        ("nothing is open", vec![report(3, None), report(2, None)], 3, TakeoverStep::Finish(None)),
+        ("somebody knows more", vec![report(3, None), report(2, None)], 2, TakeoverStep::CatchUp(NodeId(0))),
         (
             "the later ballot counts",
             vec![report(3, Some(proposal(1, 3, 4))), report(3, Some(proposal(2, 3, 5)))],
             3,
-            Next::Finish(Some(proposal(2, 3, 5))),
+            TakeoverStep::Finish(Some(proposal(2, 3, 5))),
         ),
         (
             "what is on top of an older write lost",
             vec![report(3, None), report(2, Some(proposal(2, 2, 5)))],
             3,
-            Next::Finish(None),
+            TakeoverStep::Finish(None),
         ),
     ] {
         let mut takeover = Takeover::default();
         for (node, report) in reports.into_iter().enumerate() {
-            takeover.reported(NodeId(node as u128), report);
+            takeover.add_report(NodeId(node as u128), report);
         }
         assert_eq!(takeover.next(2, at(applied)), want, "{name}");
     }

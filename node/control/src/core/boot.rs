@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use shoal_protocol::catalog::Report;
+use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::record::Record;
 use shoal_protocol::token::RoleGrant;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{ClusterId, NodeId};
 
 use crate::lease;
-use crate::stale_state::lineage_switch::LeftBehind;
+use crate::stale_state::lineage_switch::LostChanges;
 
 /// What [`super::Control::new`] needs.
 #[derive(Debug, Clone)]
@@ -30,14 +30,14 @@ pub struct Boot {
     pub leases: Option<lease::Durable>,
     /// This node's position in the catalog's history, with a pending proposal if it stores one; `None` if nothing is on
     /// disk about it yet.
-    pub catalog: Option<Report>,
+    pub catalog: Option<HistoryReport>,
     /// Changes that this node had and that were lost when the cluster was recovered without it, if there are any.
-    pub left_behind: Option<LeftBehind>,
+    pub lost_changes: Option<LostChanges>,
     /// True if this daemon ran as a member before. Then it may have granted leases that have not expired.
     pub restarted: bool,
     /// Time after which a voter that is down loses its vote to another manager.
     pub voter_timeout: Duration,
-    /// Number of nodes up to which all are linked to each other: see [`crate::wiring`].
+    /// Number of nodes up to which all are linked to each other: see [`crate::topology`].
     pub mesh_limit: usize,
     /// The status that this node reports of itself.
     pub status: NodeStatus,
@@ -57,7 +57,7 @@ pub struct Faults {
     /// Accept writes of replaced lease holders, which have lower epochs.
     pub no_fencing: bool,
     /// Disable the detection of disk rollbacks.
-    pub no_doubt: bool,
+    pub no_rollback_detection: bool,
     /// Never compare replicated states with other nodes.
     pub no_repair: bool,
     /// Safety rules of [`crate::lease`] to switch off.

@@ -27,7 +27,7 @@ pub fn first_records(
     let records = vec![
         record(Key::Cluster, FIRST, me, &Value::Cluster(cluster))?,
         manager(me, availability, now)?,
-        record(Key::LEVEL, FIRST, me, &Value::Level(Level::OWN))?,
+        record(Key::LEVEL, FIRST, me, &Value::Level(Level::CURRENT))?,
         // Without this record, nodes that join would learn the voters only when they change.
         record(Key::Voters, voters_stamp(&leases.voters), me, &Value::Voters(leases.voters.clone()))?,
     ];
@@ -42,7 +42,7 @@ pub(super) fn manager(me: NodeId, availability: Availability, now: WallTime) -> 
 }
 
 fn record(key: Key, stamp: Stamp, author: NodeId, value: &Value) -> Result<Record, CodecError> {
-    Ok(Record { key, stamp, author, schema: SCHEMA, body: Some(value.seal()?) })
+    Ok(Record { key, stamp, author, schema: SCHEMA, body: Some(value.encode()?) })
 }
 
 /// Returns the stamp of a voter set's record. It is the same on every node that writes the record.

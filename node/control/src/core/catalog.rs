@@ -10,3 +10,4 @@ pub(super) mod origin;
 pub(super) mod proposer;
 pub(super) mod quorum_read;
 pub(super) mod requests;
+pub mod write_rules;

@@ -42,7 +42,7 @@ impl DiskErrors {
             return None;
         }
         self.last = Some(error.to_owned());
-        Some(Notice::Trouble(format!("the disk refuses writes: {error}")))
+        Some(Notice::Warning(format!("the disk refuses writes: {error}")))
     }
 
     /// Notes that the disk accepted a write.
@@ -72,7 +72,7 @@ impl RefusedValues {
         if self.reasons.get(&key) == Some(&reason) {
             return None;
         }
-        let notice = Notice::Trouble(refusal(&key, &reason, store));
+        let notice = Notice::Warning(refusal(&key, &reason, store));
         if self.reasons.len() < REFUSED_MAX || self.reasons.contains_key(&key) {
             self.reasons.insert(key, reason);
         }
@@ -162,21 +162,21 @@ mod tests {
     }
 
     fn logged(control: &mut Control) -> Vec<String> {
-        let notices = control.take_news().notices.into_iter();
-        notices.filter_map(|notice| if let Notice::Trouble(warning) = notice { Some(warning) } else { None }).collect()
+        let notices = control.take_telemetry().notices.into_iter();
+        notices.filter_map(|notice| if let Notice::Warning(warning) = notice { Some(warning) } else { None }).collect()
     }
 
     #[test]
     fn a_value_that_is_too_large_causes_a_warning_until_it_fits() {
         let mut control = single_manager(status(600 * 1024));
-        let troubles = control.troubles();
+        let troubles = control.warnings();
         assert_eq!(troubles.len(), 1);
         assert!(troubles[0].starts_with("failed to write the status of this node: "), "{troubles:?}");
         assert_eq!(logged(&mut control), troubles, "the log has it as well");
         control.handle_event(Event::Status(Box::new(status(601 * 1024))), Now::default());
-        assert_eq!(control.troubles().len(), 1);
+        assert_eq!(control.warnings().len(), 1);
         control.handle_event(Event::Status(Box::new(status(10))), Now::default());
-        assert!(control.troubles().is_empty());
+        assert!(control.warnings().is_empty());
         assert_eq!(control.store().node_status(ME).unwrap().engine_labels["big"].len(), 10);
     }
 
@@ -200,13 +200,13 @@ mod tests {
                 control.handle_event(Event::PersistFailed { token, error }, now);
             }
         }
-        assert_eq!(control.troubles(), ["this node's disk refuses writes: no space left on device: /data/store.redb"]);
+        assert_eq!(control.warnings(), ["this node's disk refuses writes: no space left on device: /data/store.redb"]);
         assert_eq!(troubles.len(), 1, "once: {troubles:?}");
         now.time = now.time + Duration::from_secs(10);
         control.handle_event(Event::Tick, now);
         let token = std::iter::from_fn(|| control.poll_action())
             .find_map(|action| if let Action::Persist { token, .. } = action { Some(token) } else { None });
         control.handle_event(Event::Persisted { token: token.unwrap() }, now);
-        assert!(control.troubles().is_empty());
+        assert!(control.warnings().is_empty());
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use shoal_protocol::catalog::Report;
+use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::lease::LeaseMessage;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::record::Record;
@@ -17,8 +17,8 @@ use crate::lease;
 use crate::overlay::Attachment;
 use crate::overlay::standalone::Standalone;
 use crate::routes::RouteTable;
-use crate::stale_state::lineage_switch::LeftBehind;
-use crate::task::{DriverCall, DriverReport, Found};
+use crate::stale_state::lineage_switch::LostChanges;
+use crate::task::{DriverCall, DriverReport, FoundContainer};
 
 /// The number of a write that waits for its answer. The caller chooses it.
 pub type RequestId = u64;
@@ -76,9 +76,9 @@ pub enum Event {
         report: DriverReport,
     },
     /// The containers that the driver found when the daemon started.
-    Found(Vec<Found>),
+    ContainersFound(Vec<FoundContainer>),
     /// The standalone containers that the engine has in networks of the cluster. When the daemon starts, this comes
-    /// before [`Event::Found`].
+    /// before [`Event::ContainersFound`].
     Standalone(BTreeMap<TaskId, Standalone>),
     /// A standalone container is about to join these networks and needs an address in each. Without networks, the
     /// reservation is given up. [`super::Control::reserved`] returns the addresses.
@@ -113,7 +113,7 @@ pub enum Event {
     Status(Box<NodeStatus>),
     /// This node has a new certificate and shows it to other nodes. A new certificate of another node comes with
     /// [`Event::PeerUp`].
-    Granted(RoleGrant),
+    CertificateChanged(RoleGrant),
     /// A manager of this cluster, authenticated by its connection, reports that this node was removed.
     Banned,
     /// This node is about to stop. It hands over its leases and tells the other nodes.
@@ -127,14 +127,14 @@ impl Event {
     /// Returns whether the event happens in an idle cluster, too. Any other one makes a node tick more often.
     pub(super) fn is_routine(&self) -> bool {
         let Self::Message { message, .. } = self else {
-            return matches!(self, Self::Tick | Self::Found(_) | Self::Standalone(_));
+            return matches!(self, Self::Tick | Self::ContainersFound(_) | Self::Standalone(_));
         };
         matches!(
             message,
             PeerMessage::Ping { .. }
                 | PeerMessage::Pong { .. }
                 | PeerMessage::Follow { .. }
-                | PeerMessage::Lease(LeaseMessage::Ask { .. } | LeaseMessage::Answers { .. })
+                | PeerMessage::Lease(LeaseMessage::Request { .. } | LeaseMessage::Answers { .. })
         )
     }
 }
@@ -152,7 +152,7 @@ pub enum Action {
         bulk: bool,
     },
     /// Send a message to several nodes, encoded once. It may get lost.
-    Spread {
+    Broadcast {
         /// The nodes to send it to.
         to: Vec<NodeId>,
         /// The message itself.
@@ -185,7 +185,7 @@ pub enum Action {
         /// The task that the container belongs to.
         task: TaskId,
     },
-    /// Open a new connection to a node, then report [`Event::Probed`].
+    /// Open a new connection to a node, then report [`Event::IndirectProbeResult`].
     Probe {
         /// The node to connect to.
         node: NodeId,
@@ -216,7 +216,7 @@ pub enum Action {
     Trust(Trust),
     /// Create the next key generation (root certificate, managers' key and join secrets) and request a write for it.
     /// Repeated until it is written.
-    Rotate,
+    RotateKeys,
     /// Encrypt a secret again, with the current managers' key, and request a write for it. Repeated until it is
     /// written.
     Reseal {
@@ -232,8 +232,8 @@ pub enum Action {
     Overlay(Box<crate::overlay::Plan>),
     /// Prepare the engine's part of these networks, because standalone containers run in them.
     OpenNetworks(Vec<Attachment>),
-    /// Begin the lineage that [`super::Control::succeed`] returns, as for a recovery. Repeated until that is done.
-    Succeed,
+    /// Begin the lineage that [`super::Control::supersede_strays`] returns, as for a recovery. Repeated until that is done.
+    BeginLineage,
     /// This node was removed from the cluster: stop its tasks and forget the membership.
     Removed,
 }
@@ -263,34 +263,34 @@ pub struct PersistBatch {
     /// The lease state, if it changed.
     pub leases: Option<lease::Durable>,
     /// This node's position in the catalog's history, if it changed.
-    pub catalog: Option<Report>,
+    pub catalog: Option<HistoryReport>,
     /// The changes that were lost when the cluster was recovered without this node, if that list changed.
-    pub left_behind: Option<LeftBehind>,
+    pub lost_changes: Option<LostChanges>,
     /// This node's incarnation, if it was incremented.
     pub incarnation: Option<u64>,
     /// The free space that the batch needs on a nearly full disk.
-    pub room: Room,
+    pub space: SpaceNeeded,
 }
 
 /// The free space that a batch needs on a nearly full disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Room {
+pub enum SpaceNeeded {
     /// Space for its records. A batch without records is always accepted.
     #[default]
     ForRecords,
     /// Space even without records, because the batch is part of a write that grows the state.
-    ForMore,
+    ForGrowth,
     /// Only the reserve, because the batch may be what frees space.
     Reserve,
 }
 
-impl Room {
+impl SpaceNeeded {
     /// Returns whether a disk that is nearly full refuses a batch. `has_records` tells whether the batch has any
     /// records.
-    pub fn is_lacking(self, has_records: bool) -> bool {
+    pub fn is_refused_when_full(self, has_records: bool) -> bool {
         match self {
             Self::ForRecords => has_records,
-            Self::ForMore => true,
+            Self::ForGrowth => true,
             Self::Reserve => false,
         }
     }

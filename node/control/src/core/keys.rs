@@ -32,7 +32,7 @@ const OVERDUE_AFTER: Duration = Duration::from_secs(10);
 
 /// The effect of a user's change of the cluster on the unlock key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Relocking {
+pub enum UnlockKeyChange {
     /// The unlock key stays as it is, or there is none.
     Keep,
     /// A new unlock key is needed.
@@ -41,7 +41,7 @@ pub enum Relocking {
     Drop,
 }
 
-impl Relocking {
+impl UnlockKeyChange {
     /// Decides from whether managers were locked before (`was`), whether they will be (`is`), and whether the user
     /// asked for a new key.
     pub fn decide(was: bool, is: bool, rotates: bool) -> Result<Self, WriteError> {
@@ -113,7 +113,7 @@ impl KeyRotation {
         if let Some(noted) = with_all_managers(store, cluster) {
             requests.add_internal(Write::UpdateCluster { cluster: Box::new(noted) }, now.time);
         } else if is_rotation_due(store) {
-            outbox.push(Action::Rotate);
+            outbox.push(Action::RotateKeys);
         } else {
             let old = sealed_before(store, cluster.key_generation);
             let after = self.resealed.map_or(Bound::Unbounded, Bound::Excluded);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use shoal_protocol::catalog::{Ballot, Report};
+use shoal_protocol::catalog::{Ballot, HistoryReport};
 use shoal_protocol::lease::SetVersion;
 use shoal_protocol::message::{PeerMessage, RECORDS_MAX, SyncMessage};
 use shoal_protocol::record::Record;
@@ -11,8 +11,8 @@ use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::{Key, NodeId, Stamp, Time};
 
 use super::diagnostics::DiskErrors;
-use super::event::{Action, PersistBatch, Room};
-use super::telemetry::{News, Notice};
+use super::event::{Action, PersistBatch, SpaceNeeded};
+use super::telemetry::{Notice, TelemetryBatch};
 use crate::store::key_kinds::is_catalog;
 
 /// Upper bound on the bytes of record bodies in one message. Further records go into further messages.
@@ -83,7 +83,7 @@ pub(super) struct Outbox {
     status_due: Option<Time>,
     unsaved: BTreeMap<Key, Record>,
     /// This node's position in the catalog's history, if it changed.
-    unsaved_report: Option<Report>,
+    unsaved_report: Option<HistoryReport>,
     in_flight: BTreeMap<u64, InFlightBatch>,
     last_token: u64,
     is_background_in_flight: bool,
@@ -91,7 +91,7 @@ pub(super) struct Outbox {
     retry_at: Option<Time>,
     disk_errors: DiskErrors,
     /// What happened since the shells last asked. No decision depends on it.
-    pub(super) telemetry: News,
+    pub(super) telemetry: TelemetryBatch,
 }
 
 impl Outbox {
@@ -111,7 +111,7 @@ impl Outbox {
     pub(super) fn broadcast(&mut self, to: impl IntoIterator<Item = NodeId>, message: PeerMessage) {
         let to: Vec<NodeId> = to.into_iter().collect();
         if !to.is_empty() {
-            self.push(Action::Spread { to, message });
+            self.push(Action::Broadcast { to, message });
         }
     }
 
@@ -165,7 +165,7 @@ impl Outbox {
     }
 
     /// Queues this node's position in the catalog's history for the disk.
-    pub(super) fn save_report(&mut self, report: &Report) {
+    pub(super) fn save_report(&mut self, report: &HistoryReport) {
         self.unsaved_report = Some(report.clone());
     }
 
@@ -180,13 +180,13 @@ impl Outbox {
                 let unconfirmed = self.in_flight.values().flat_map(|batch| &batch.catalog);
                 waiting.extend(unconfirmed.map(|record| (record.key, record.clone())));
             }
-            let is_urgent = batch.room == Room::Reserve;
+            let is_urgent = batch.space == SpaceNeeded::Reserve;
             waiting.extend(self.unsaved.extract_if(.., |key, _| !is_urgent || is_catalog(key)));
             batch.records.extend(waiting.into_values());
         }
         let bytes: usize = batch.records.iter().map(|record| record.body.as_ref().map_or(0, Vec::len)).sum();
-        if batch.room == Room::Reserve && bytes > RESERVE_BYTES_MAX {
-            batch.room = Room::ForRecords;
+        if batch.space == SpaceNeeded::Reserve && bytes > RESERVE_BYTES_MAX {
+            batch.space = SpaceNeeded::ForRecords;
         }
         self.last_token += 1;
         let keys = batch.records.iter().map(|record| record.key).collect();
@@ -206,14 +206,17 @@ impl Outbox {
         });
         let records: Vec<Record> = slots.map(|(_, record)| record).collect();
         if !records.is_empty() {
-            self.persist(PersistBatch { records, room: Room::Reserve, ..PersistBatch::default() }, AfterPersist::Slots);
+            self.persist(
+                PersistBatch { records, space: SpaceNeeded::Reserve, ..PersistBatch::default() },
+                AfterPersist::Slots,
+            );
         }
     }
 
     /// Sends all queued records to the disk at once. If only the disk's reserve may be used, it sends the records of
     /// the catalog.
-    pub(super) fn persist_now(&mut self, after: AfterPersist, space: Room) {
-        self.persist(PersistBatch { room: space, ..PersistBatch::default() }, after);
+    pub(super) fn persist_now(&mut self, after: AfterPersist, space: SpaceNeeded) {
+        self.persist(PersistBatch { space, ..PersistBatch::default() }, after);
     }
 
     /// Notes that a batch is on disk. Returns its continuation.

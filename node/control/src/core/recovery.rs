@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_protocol::catalog::{Position, Report};
+use shoal_protocol::catalog::{HistoryReport, Position};
 use shoal_protocol::codec::CodecError;
 use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::lineage::Lineage;
@@ -38,15 +38,15 @@ pub struct Recovered {
     /// The new voters, and the epochs that were used before.
     pub leases: Durable,
     /// The position at which the history of the catalog continues.
-    pub catalog: Report,
+    pub catalog: HistoryReport,
     /// Descriptions for operators of the changes in the last proposal, if this node did not know whether it was
     /// decided. They are part of the state now.
-    pub unsure: Vec<String>,
+    pub in_doubt: Vec<String>,
 }
 
 /// The parameters of a new lineage.
 #[derive(Debug, Clone)]
-pub struct Beginning {
+pub struct LineageStart {
     /// The time by this node's clock.
     pub now: WallTime,
     /// The time by the clock that is furthest ahead, as far as this node knows.
@@ -110,7 +110,7 @@ pub(super) fn begin_lineage(
 ) -> Result<Recovered, WriteError> {
     let records = replica.store().keys().filter_map(|key| replica.store().record(key));
     let catalog = replica.report().clone();
-    let start = Beginning { now: now.wall, latest: clocks.latest(now.wall), random, strays };
+    let start = LineageStart { now: now.wall, latest: clocks.latest(now.wall), random, strays };
     recover(replica.me(), records, leases.durable(), catalog, &start)
         .map_err(|error| WriteError::Storage(format!("failed to rewrite the state: {error}")))
 }
@@ -120,22 +120,22 @@ pub fn recover(
     me: NodeId,
     records: impl IntoIterator<Item = Record>,
     leases: &Durable,
-    catalog: Report,
-    start: &Beginning,
+    catalog: HistoryReport,
+    start: &LineageStart,
 ) -> Result<Recovered, CodecError> {
     let mut state: BTreeMap<Key, Record> = records.into_iter().map(|record| (record.key, record)).collect();
-    let Report { applied, pending } = catalog;
+    let HistoryReport { applied, pending } = catalog;
     let pending = pending.map(|proposal| proposal.records).unwrap_or_default();
     let in_doubt = pending.iter().filter_map(lineage_switch::describe).collect();
     state.extend(pending.into_iter().map(|record| (record.key, record)));
 
-    let last = match state.get(&Key::Lineage).map(Value::open) {
+    let last = match state.get(&Key::Lineage).map(Value::from_record) {
         Some(Ok(Some(Value::Lineage(lineage)))) => Some(lineage),
         _ => None,
     };
-    let Beginning { now, latest, random, ref strays } = *start;
+    let LineageStart { now, latest, random, ref strays } = *start;
     let lineage = Lineage::after(last.as_ref(), applied.index, me, (now, latest), random);
-    let lineage = if strays.is_empty() { lineage } else { lineage.against(strays) };
+    let lineage = if strays.is_empty() { lineage } else { lineage.rejecting(strays) };
     // These are the upper bits of `random`; the lower ones are in the lineage.
     let index = applied.index + INDEX_GAP + (random >> 24);
     let mut epochs: BTreeMap<LeaseId, u64> =
@@ -148,9 +148,9 @@ pub fn recover(
         }
         record.stamp.lineage = lineage.id;
         // With the new index, the record counts more than any certificate that the lost part of the cluster issued.
-        if let (Key::Node(_), Ok(Some(Value::Node(mut node)))) = (record.key, Value::open(record)) {
+        if let (Key::Node(_), Ok(Some(Value::Node(mut node)))) = (record.key, Value::from_record(record)) {
             node.index = index;
-            record.body = Some(Value::Node(node).seal()?);
+            record.body = Some(Value::Node(node).encode()?);
         }
     }
     let voters = VoterSet::recovered(lineage.id, me);
@@ -159,7 +159,7 @@ pub fn recover(
         (Key::Voters, voters_stamp(&voters), Value::Voters(voters.clone())),
         (Key::Lineage, stamp, Value::Lineage(lineage)),
     ] {
-        state.insert(key, Record { key, stamp, author: me, schema: SCHEMA, body: Some(value.seal()?) });
+        state.insert(key, Record { key, stamp, author: me, schema: SCHEMA, body: Some(value.encode()?) });
     }
     let granted = |epoch| Granted { epoch, holder: Holder::default() };
     let leases = Durable {
@@ -173,13 +173,13 @@ pub fn recover(
     Ok(Recovered {
         records: state.into_values().collect(),
         leases,
-        catalog: Report { applied, pending: None },
-        unsure: in_doubt,
+        catalog: HistoryReport { applied, pending: None },
+        in_doubt,
     })
 }
 
 /// Adds a manager to a state that does not contain it, and lists it as an owner of the managers' key.
-pub fn admitted(
+pub fn with_manager(
     records: Vec<Record>,
     me: NodeId,
     availability: Availability,
@@ -187,9 +187,9 @@ pub fn admitted(
 ) -> Result<Vec<Record>, CodecError> {
     let mut records = records;
     for record in &mut records {
-        if let (Key::Cluster, Ok(Some(Value::Cluster(mut cluster)))) = (record.key, Value::open(record)) {
+        if let (Key::Cluster, Ok(Some(Value::Cluster(mut cluster)))) = (record.key, Value::from_record(record)) {
             cluster.keys.insert(me, Vec::new());
-            record.body = Some(Value::Cluster(cluster).seal()?);
+            record.body = Some(Value::Cluster(cluster).encode()?);
         }
     }
     records.push(super::bootstrap::manager(me, availability, now)?);

@@ -13,7 +13,7 @@ use crate::task::plan;
 
 /// The reason why a node does not get a secret, config or credentials.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Withheld {
+pub enum AccessError {
     /// The node may get it later, or from another manager: this node's state may be out of date.
     #[error("{0}")]
     NotYet(String),
@@ -26,35 +26,35 @@ pub enum Withheld {
 /// task has to be wanted, and its spec has to name the object.
 ///
 /// The caller has to know `node` from an authenticated connection.
-pub fn may_have(store: &Store, node: NodeId, task: TaskId, kind: Kind, id: ObjectId) -> Result<(), Withheld> {
+pub fn authorize(store: &Store, node: NodeId, task: TaskId, kind: Kind, id: ObjectId) -> Result<(), AccessError> {
     let what = kind.name();
     let (service, wanted) = wanted(store, node, task, || format!("{what} {id}"))?;
     let template = store.template(service, wanted);
     let template =
-        template.ok_or_else(|| Withheld::NotYet(format!("the template of task {task} has not arrived yet")))?;
-    let template = plan::read(template).map_err(Withheld::Refused)?;
+        template.ok_or_else(|| AccessError::NotYet(format!("the template of task {task} has not arrived yet")))?;
+    let template = plan::read(template).map_err(AccessError::Refused)?;
     let names_it = template.container_spec.files().any(|file| file.kind == kind && file.id.parse() == Ok(id));
     if !names_it {
-        return Err(Withheld::Refused(format!("task {task} does not use {what} {id}")));
+        return Err(AccessError::Refused(format!("task {task} does not use {what} {id}")));
     }
     let key = Key::Object(kind, id);
     match store.object(kind, id) {
         Some(_) => Ok(()),
-        None if store.is_removed(&key) => Err(Withheld::Refused(format!("{what} {id} was removed"))),
-        None => Err(Withheld::NotYet(format!("{what} {id} has not arrived yet"))),
+        None if store.is_removed(&key) => Err(AccessError::Refused(format!("{what} {id} was removed"))),
+        None => Err(AccessError::NotYet(format!("{what} {id} has not arrived yet"))),
     }
 }
 
 /// Returns the encrypted registry credentials with which `node` may pull the image of `task`, or `None` if its service
 /// has none. They belong to the spec from which the task was created. The caller has to know `node` from an
 /// authenticated connection.
-pub fn credentials_for(store: &Store, node: NodeId, task: TaskId) -> Result<Option<(ServiceId, Sealed)>, Withheld> {
+pub fn credentials_for(store: &Store, node: NodeId, task: TaskId) -> Result<Option<(ServiceId, Sealed)>, AccessError> {
     let (service, wanted) = wanted(store, node, task, || "registry credentials".to_owned())?;
     let object = store
         .service(service)
-        .ok_or_else(|| Withheld::NotYet(format!("service {service} has not arrived yet, or is gone")))?;
+        .ok_or_else(|| AccessError::NotYet(format!("service {service} has not arrived yet, or is gone")))?;
     if wanted.index > object.index {
-        return Err(Withheld::NotYet(format!("the spec of task {task} has not arrived yet")));
+        return Err(AccessError::NotYet(format!("the spec of task {task} has not arrived yet")));
     }
     Ok(object.credentials_at(wanted.index).map(|sealed| (service, sealed.clone())))
 }
@@ -65,12 +65,12 @@ fn wanted(
     node: NodeId,
     task: TaskId,
     what: impl FnOnce() -> String,
-) -> Result<(ServiceId, &SlotTask), Withheld> {
+) -> Result<(ServiceId, &SlotTask), AccessError> {
     let Some((service, _, wanted)) = find(store, node, task) else {
-        return Err(Withheld::NotYet(format!("no task {task} on node {node} is known to use {}", what())));
+        return Err(AccessError::NotYet(format!("no task {task} on node {node} is known to use {}", what())));
     };
     if wanted.desired > TaskState::Running {
-        return Err(Withheld::NotYet(format!("task {task} is shutting down")));
+        return Err(AccessError::NotYet(format!("task {task} is shutting down")));
     }
     Ok((service, wanted))
 }
@@ -148,10 +148,10 @@ mod tests {
             ("a secret that the task does not name", 1, 10, Kind::Secret, 7, "refused"),
             ("of the wrong kind", 1, 10, Kind::Config, 5, "refused"),
         ] {
-            let got = match may_have(&store, NodeId(node), TaskId(task), kind, ObjectId(id)) {
+            let got = match authorize(&store, NodeId(node), TaskId(task), kind, ObjectId(id)) {
                 Ok(()) => "given",
-                Err(Withheld::NotYet(_)) => "not yet",
-                Err(Withheld::Refused(_)) => "refused",
+                Err(AccessError::NotYet(_)) => "not yet",
+                Err(AccessError::Refused(_)) => "refused",
             };
             assert_eq!(got, want, "{name}");
         }
@@ -162,13 +162,13 @@ mod tests {
         let mut store = store();
         let key = Key::Object(Kind::Secret, SECRET);
         put(&mut store, 9, key, None);
-        let got = may_have(&store, NODE, TaskId(10), Kind::Secret, SECRET);
-        assert_eq!(got, Err(Withheld::Refused(format!("secret {SECRET} was removed"))));
+        let got = authorize(&store, NODE, TaskId(10), Kind::Secret, SECRET);
+        assert_eq!(got, Err(AccessError::Refused(format!("secret {SECRET} was removed"))));
         store.put_collected(key, Stamp { lineage: 0, epoch: 1, seq: 10 }, NodeId(9)).unwrap();
         store.collect();
         store.collect();
-        let got = may_have(&store, NODE, TaskId(10), Kind::Secret, SECRET);
-        assert_eq!(got, Err(Withheld::NotYet(format!("secret {SECRET} has not arrived yet"))));
+        let got = authorize(&store, NODE, TaskId(10), Kind::Secret, SECRET);
+        assert_eq!(got, Err(AccessError::NotYet(format!("secret {SECRET} has not arrived yet"))));
     }
 
     #[test]
@@ -189,13 +189,13 @@ mod tests {
             update: None,
         };
         let ask = |store: &Store, node, task| credentials_for(store, NodeId(node), TaskId(task));
-        assert!(matches!(ask(&store, 1, 10), Err(Withheld::NotYet(_))), "its service has not arrived");
+        assert!(matches!(ask(&store, 1, 10), Err(AccessError::NotYet(_))), "its service has not arrived");
         put(&mut store, 5, Key::Service(ServiceId(1)), Some(&Value::Service(service.clone())));
         for (node, task) in [(1, 10), (1, 12), (2, 20)] {
             assert_eq!(ask(&store, node, task), Ok(Some((ServiceId(1), sealed.clone()))), "{node} {task}");
         }
         for (name, node, task) in [("another's", 2, 10), ("one that is to end", 1, 11), ("none", 1, 99)] {
-            assert!(matches!(ask(&store, node, task), Err(Withheld::NotYet(_))), "{name}");
+            assert!(matches!(ask(&store, node, task), Err(AccessError::NotYet(_))), "{name}");
         }
         let later = shoal_protocol::value::ServiceObject { index: 1, ..service };
         put(&mut store, 6, Key::Service(ServiceId(1)), Some(&Value::Service(later)));

@@ -13,9 +13,9 @@ use crate::view::Health;
 /// Upper bound on the collected keys. If more have changed, [`ChangeFeed::missed`] is set.
 pub const CHANGES_MAX: usize = 4096;
 
-/// Everything that happened since the last call of [`super::Control::take_news`].
+/// Everything that happened since the last call of [`super::Control::take_telemetry`].
 #[derive(Debug, Default)]
-pub struct News {
+pub struct TelemetryBatch {
     /// Individual events, in order.
     pub notices: Vec<Notice>,
     /// Counters of events that are too frequent for notices.
@@ -59,11 +59,11 @@ pub enum Notice {
         /// The number of changed records: slots and the progress of the update.
         writes: usize,
     },
-    /// A problem that an operator has to know about, described for operators. See also [`super::Control::troubles`].
-    Trouble(String),
+    /// A problem that an operator has to know about, described for operators. See also [`super::Control::warnings`].
+    Warning(String),
 }
 
-/// Counters since the last call of [`super::Control::take_news`].
+/// Counters since the last call of [`super::Control::take_telemetry`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Nodes that were suspected and turned out to be alive.
@@ -88,7 +88,7 @@ pub struct Counts {
     pub plan_writes: u64,
 }
 
-/// The changes since the last call of [`super::Control::take_news`].
+/// The changes since the last call of [`super::Control::take_telemetry`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChangeFeed {
     /// The keys of records that changed, and [`Key::Node`] for nodes whose health changed. Slots and the tasks of other
@@ -154,7 +154,7 @@ mod tests {
         run(&mut control, &mut disk, 0, 5_000);
         control.handle_event(Event::PeerUp { node: PEER, granted: RoleGrant::first(Role::Manager) }, at(5_000));
         while control.poll_action().is_some() {}
-        control.take_news();
+        control.take_telemetry();
         (control, disk)
     }
 
@@ -167,19 +167,19 @@ mod tests {
         let mut control = single_manager(NodeStatus::default());
         let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 5_000);
-        let News { notices, counts, .. } = control.take_news();
+        let TelemetryBatch { notices, counts, .. } = control.take_telemetry();
         let acquired = notices.iter().filter(|notice| matches!(notice, Notice::LeaseAcquired { epoch: 1, .. })).count();
         assert_eq!(acquired, 17);
         assert!(counts.renewals.asked > 17 && counts.renewals.missed == 0, "{counts:?}");
         assert_eq!(counts.services_planned, 0);
-        assert_eq!(control.take_news().counts, Counts::default(), "nothing is counted twice");
+        assert_eq!(control.take_telemetry().counts, Counts::default(), "nothing is counted twice");
         let spec =
             r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"a"}},"Mode":{"Replicated":{"Replicas":2}}}"#;
         let write = Write::CreateService { id: ServiceId(7), spec: spec.to_owned(), credentials: None };
         control.handle_event(Event::Request { request: 1, write }, at(5_000));
         let answers = run(&mut control, &mut disk, 5_000, 500);
         assert!(answers.iter().all(|(_, result)| result.is_ok()), "{answers:?}");
-        let News { notices, counts, .. } = control.take_news();
+        let TelemetryBatch { notices, counts, .. } = control.take_telemetry();
         assert!(counts.services_planned >= 1 && counts.plan_writes >= 2, "{counts:?}");
         let writes = notices.iter().filter_map(|notice| match notice {
             Notice::Planned { service: ServiceId(7), epoch: 1, writes } => Some(*writes as u64),
@@ -194,7 +194,7 @@ mod tests {
         let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 5_000);
         control.handle_event(Event::Leave { restarting: true }, at(5_000));
-        let notices = control.take_news().notices;
+        let notices = control.take_telemetry().notices;
         let lost = notices.iter().filter(|notice| matches!(notice, Notice::LeaseLost { expired: false, .. })).count();
         assert_eq!(lost, 17, "given back, not run out");
     }
@@ -203,23 +203,23 @@ mod tests {
     fn digests_and_what_repairs_them_are_counted() {
         let (mut control, _) = with_peer();
         let digest = control.store().digest();
-        assert_eq!(control.disagrees_for(at(5_000).time), Duration::ZERO);
+        assert_eq!(control.diverged_for(at(5_000).time), Duration::ZERO);
         receive(&mut control, PeerMessage::Pong { digest }, 5_000);
         receive(&mut control, PeerMessage::Ping { digest: !digest, clock: WallTime(0) }, 5_100);
-        let counts = control.take_news().counts;
+        let counts = control.take_telemetry().counts;
         assert_eq!((counts.digests_equal, counts.digests_different), (1, 1));
-        assert_eq!(control.disagrees_for(at(7_100).time), Duration::from_secs(2));
+        assert_eq!(control.diverged_for(at(7_100).time), Duration::from_secs(2));
         let stamp = Stamp { lineage: 0, epoch: 1, seq: 1 };
         let status = Value::NodeStatus(NodeStatus::default());
         let record = Store::seal(Key::NodeStatus(PEER), stamp, PEER, Some(&status)).unwrap();
         let exchange = SyncMessage::Exchange { records: vec![record.clone(), record], wanted: vec![Key::Cluster] };
         receive(&mut control, PeerMessage::Sync(exchange), 7_200);
-        let counts = control.take_news().counts;
+        let counts = control.take_telemetry().counts;
         assert_eq!((counts.repair_records_received, counts.repair_records_new), (2, 1), "{counts:?}");
         assert_eq!(counts.repair_records_sent, 1);
         let digest = control.store().digest();
         receive(&mut control, PeerMessage::Pong { digest }, 7_300);
-        assert_eq!(control.disagrees_for(at(9_000).time), Duration::ZERO);
+        assert_eq!(control.diverged_for(at(9_000).time), Duration::ZERO);
     }
 
     #[test]

@@ -32,10 +32,10 @@ pub(super) fn boot(status: NodeStatus) -> Boot {
         records,
         leases: Some(leases),
         catalog: None,
-        left_behind: None,
+        lost_changes: None,
         restarted: false,
         voter_timeout: std::time::Duration::from_secs(30),
-        mesh_limit: crate::wiring::MESH_LIMIT_DEFAULT,
+        mesh_limit: crate::topology::MESH_LIMIT_DEFAULT,
         status,
         serves_host_ports: false,
         addresses: BTreeMap::new(),
@@ -58,7 +58,7 @@ pub(super) struct Disk {
 
 impl Disk {
     pub(super) fn write(&mut self, token: u64, batch: PersistBatch) -> Event {
-        if self.is_full && batch.room.is_lacking(!batch.records.is_empty()) {
+        if self.is_full && batch.space.is_refused_when_full(!batch.records.is_empty()) {
             return Event::PersistFailed { token, error: "full".to_owned() };
         }
         self.keys.extend(batch.records.iter().map(|record| record.key));

@@ -30,13 +30,13 @@ fn an_idle_node_wakes_once_for_pings_and_leases() {
 }
 
 #[test]
-fn a_peer_that_connects_during_shutdown_gets_the_farewell() {
+fn a_peer_that_connects_during_shutdown_gets_the_departure() {
     let mut control = single_manager(NodeStatus::default());
     let mut disk = Disk::default();
     let mut connect = |control: &mut Control, node, time| {
         control.handle_event(Event::PeerUp { node, granted: RoleGrant::first(Role::Worker) }, at(time));
-        let is_farewell = |action: &Action| matches!(action, Action::Send { to, message: PeerMessage::Farewell { restarting: true }, .. } if *to == node);
-        run_with_actions(control, &mut disk, time, 10).1.iter().any(is_farewell)
+        let is_departure = |action: &Action| matches!(action, Action::Send { to, message: PeerMessage::Departure { restarting: true }, .. } if *to == node);
+        run_with_actions(control, &mut disk, time, 10).1.iter().any(is_departure)
     };
     assert!(!connect(&mut control, NodeId(2), 0));
     control.handle_event(Event::Leave { restarting: true }, at(100));

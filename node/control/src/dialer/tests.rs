@@ -17,7 +17,7 @@ fn address(port: u16) -> SocketAddr {
 /// Returns the dialer of node 1, which has one peer, 2, with these ports.
 fn dialer(ports: &[u16]) -> Dialer {
     let mut dialer = Dialer::new(NodeId(1), 7);
-    dialer.set(peers(2, ports), |_| false, Time(0));
+    dialer.set_members(peers(2, ports), |_| false, Time(0));
     dialer
 }
 
@@ -32,14 +32,14 @@ fn next(dialer: &mut Dialer, now: Time) -> (Time, u16) {
 #[test]
 fn an_unreachable_member_is_retried_for_ever_at_all_addresses() {
     // An attempt retransmits its SYN after a second, so only the rest of the interval passes without a packet.
-    for (takes, between_max) in [(Duration::ZERO, SECOND), (REACH_MAX, REACH_MAX + SECOND / 2)] {
+    for (takes, between_max) in [(Duration::ZERO, SECOND), (DIAL_TIMEOUT, DIAL_TIMEOUT + SECOND / 2)] {
         let mut dialer = dialer(&[10, 11]);
         let mut last = Time(0);
         for attempt in 0..50 {
             let (now, port) = next(&mut dialer, last);
             assert_eq!(port, 10 + attempt % 2);
             assert!(now.since(last) <= between_max, "{takes:?}, attempt {attempt}: {:?}", now.since(last));
-            dialer.ended(NodeId(2), address(port), Outcome::Failed, now + takes);
+            dialer.on_attempt_ended(NodeId(2), address(port), Outcome::Failed, now + takes);
             last = now;
         }
     }
@@ -50,8 +50,8 @@ fn a_slow_attempt_is_not_restarted() {
     let mut dialer = dialer(&[10]);
     next(&mut dialer, Time(0));
     assert_eq!(dialer.next_due(), None);
-    assert_eq!(dialer.take_due(Time(0) + HANDSHAKE_MAX, |_| false), []);
-    dialer.ended(NodeId(2), address(10), Outcome::Failed, Time(0) + HANDSHAKE_MAX);
+    assert_eq!(dialer.take_due(Time(0) + HANDSHAKE_TIMEOUT, |_| false), []);
+    dialer.on_attempt_ended(NodeId(2), address(10), Outcome::Failed, Time(0) + HANDSHAKE_TIMEOUT);
     assert!(dialer.next_due().is_some());
 }
 
@@ -59,27 +59,27 @@ fn a_slow_attempt_is_not_restarted() {
 fn a_new_address_is_tried_at_once() {
     let mut dialer = dialer(&[10]);
     next(&mut dialer, Time(0));
-    dialer.set(peers(2, &[10, 20]), |_| false, Time(5));
+    dialer.set_members(peers(2, &[10, 20]), |_| false, Time(5));
     assert_eq!(next(&mut dialer, Time(5)), (Time(5), 20), "although the other attempt is under way");
-    dialer.ended(NodeId(2), address(10), Outcome::Failed, Time(6));
+    dialer.on_attempt_ended(NodeId(2), address(10), Outcome::Failed, Time(6));
     assert_eq!(dialer.next_due(), None, "the end of the former attempt says nothing");
-    assert!(dialer.heard(address(20), Time(7)), "it is being dialled there");
+    assert!(dialer.on_discovered(address(20), Time(7)), "it is being dialled there");
     assert_eq!(dialer.next_due(), None);
-    assert!(dialer.heard(address(10), Time(8)));
+    assert!(dialer.on_discovered(address(10), Time(8)));
     assert_eq!(next(&mut dialer, Time(8)), (Time(8), 10));
-    assert!(!dialer.heard(address(30), Time(9)), "nobody is known there");
+    assert!(!dialer.on_discovered(address(30), Time(9)), "nobody is known there");
 }
 
 #[test]
 fn linked_members_and_those_about_to_link_are_not_dialled() {
     let mut dialer = Dialer::new(NodeId(5), 7);
-    dialer.set(peers(5, &[10]), |_| false, Time(0));
+    dialer.set_members(peers(5, &[10]), |_| false, Time(0));
     assert_eq!(dialer.next_due(), None, "the node itself");
-    dialer.set(peers(2, &[10]), |_| false, Time(0));
+    dialer.set_members(peers(2, &[10]), |_| false, Time(0));
     assert_eq!(dialer.next_due(), Some(Time(0) + HEAD_START), "the lower identifier dials first");
     dialer.linked(NodeId(2));
     assert_eq!(dialer.next_due(), None);
-    assert!(!dialer.heard(address(10), Time(0)), "another node may be there by now");
+    assert!(!dialer.on_discovered(address(10), Time(0)), "another node may be there by now");
     dialer.unlinked(NodeId(2), Time(1000));
     let due = dialer.next_due().unwrap();
     assert!(due.since(Time(1000)) < HEAD_START * 2);
@@ -94,11 +94,11 @@ fn a_node_that_refuses_is_dialled_rarely_until_certificates_change() {
     let mut attempts = 0;
     while now < Time(0) + SECOND * 60 {
         (now, _) = next(&mut dialer, now);
-        dialer.ended(NodeId(2), address(10), Outcome::Refused, now);
+        dialer.on_attempt_ended(NodeId(2), address(10), Outcome::Refused, now);
         attempts += 1;
     }
     assert!((12..=20).contains(&attempts), "{attempts} in a minute");
-    dialer.try_again(now);
+    dialer.reset_backoff(now);
     assert_eq!(next(&mut dialer, now).0, now);
 }
 
@@ -107,14 +107,14 @@ fn failed_attempts_are_rate_limited_across_members() {
     let everybody = |count: u128| (2..count + 2).flat_map(|node| peers(node, &[10])).collect::<BTreeMap<_, _>>();
     let attempts = |members| {
         let mut dialer = Dialer::new(NodeId(1), 7);
-        dialer.set(everybody(members), |_| false, Time(0));
+        dialer.set_members(everybody(members), |_| false, Time(0));
         let mut now = Time(0);
         let mut attempts = BTreeMap::new();
         while let Some(due) = dialer.next_due().filter(|due| *due < Time(0) + SECOND * 120) {
             now = now.max(due);
             for (node, to) in dialer.take_due(now, |_| false) {
                 *attempts.entry(node).or_insert(0) += 1;
-                dialer.ended(node, to, Outcome::Failed, now);
+                dialer.on_attempt_ended(node, to, Outcome::Failed, now);
             }
         }
         attempts
@@ -130,12 +130,12 @@ fn failed_attempts_are_rate_limited_across_members() {
 #[test]
 fn successful_attempts_are_not_rate_limited() {
     let mut dialer = Dialer::new(NodeId(1), 7);
-    dialer.set((2..1002).flat_map(|node| peers(node, &[10])).collect(), |_| false, Time(0));
+    dialer.set_members((2..1002).flat_map(|node| peers(node, &[10])).collect(), |_| false, Time(0));
     let mut linked = 0;
     while let begun @ [_, ..] = dialer.take_due(Time(1), |_| false).as_slice() {
         assert!(begun.len() <= IN_FLIGHT_MAX);
         for (node, to) in begun {
-            dialer.ended(*node, *to, Outcome::Admitted, Time(1));
+            dialer.on_attempt_ended(*node, *to, Outcome::Admitted, Time(1));
             dialer.linked(*node);
             linked += 1;
         }
@@ -147,18 +147,18 @@ fn successful_attempts_are_not_rate_limited() {
 fn an_on_demand_member_is_dialled_once_for_each_request() {
     let mut dialer = Dialer::new(NodeId(3), 1);
     let far = NodeId(2);
-    dialer.set_far([far].into());
-    dialer.set(peers(2, &[10]), |_| false, Time(0));
+    dialer.set_on_demand([far].into());
+    dialer.set_members(peers(2, &[10]), |_| false, Time(0));
     assert_eq!(dialer.next_due(), None);
-    assert!(dialer.ask_for(far, Time(5)) && !dialer.ask_for(NodeId(9), Time(5)));
+    assert!(dialer.request_dial(far, Time(5)) && !dialer.request_dial(NodeId(9), Time(5)));
     let [(_, address)] = dialer.take_due(Time(5), |_| false)[..] else { panic!("it is dialled at once") };
-    dialer.ended(far, address, Outcome::Failed, Time(6));
+    dialer.on_attempt_ended(far, address, Outcome::Failed, Time(6));
     assert_eq!(dialer.next_due(), None);
-    dialer.ask_for(far, Time(7));
+    dialer.request_dial(far, Time(7));
     assert!(dialer.next_due() > Some(Time(7)), "after a pause");
     dialer.linked(far);
     dialer.unlinked(far, Time(8));
     assert_eq!(dialer.next_due(), None);
-    dialer.set_far(BTreeSet::new());
+    dialer.set_on_demand(BTreeSet::new());
     assert!(dialer.next_due().is_some(), "it is a neighbour now");
 }

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use shoal_protocol::lease::{Answer, Ask, Ending, LeaseId, LeaseMessage, Release};
+use shoal_protocol::lease::{Answer, ExpiringLease, LeaseId, LeaseMessage, LeaseRequest, Release};
 use shoal_protocol::{NodeId, Time};
 
 use super::rank::{preferred_holder, rank};
 use super::voter::valid_until;
 use super::{
-    ACQUIRE_TIMEOUT, ACQUIRE_TIMEOUT_MAX, Action, HOLD_DURATION, Leases, QUORUM_WINDOW, RANK_DELAY, RENEW_EVERY,
-    Recollection,
+    ACQUIRE_TIMEOUT, ACQUIRE_TIMEOUT_MAX, Action, DiskTrust, HOLD_DURATION, Leases, QUORUM_WINDOW, RANK_DELAY,
+    RENEW_EVERY,
 };
 
 /// Number of rounds whose answers are still counted. Answers to older rounds arrive too late to matter.
@@ -147,7 +147,7 @@ impl Leases {
     }
 
     fn may_hold(&self) -> bool {
-        let knows_epochs = matches!(self.recollection, Recollection::Whole | Recollection::Partial);
+        let knows_epochs = matches!(self.disk_trust, DiskTrust::Trusted | DiskTrust::RolledBack);
         knows_epochs && !self.candidate.leaving && self.candidate.eligible.binary_search(&self.me).is_ok()
     }
 
@@ -211,7 +211,7 @@ impl Leases {
             if self.next_request_at(lease, now).is_some_and(|at| at <= now) {
                 asks.push(self.begin_claim(lease, now));
             } else if let Some(claim) = self.candidate.claims.get(&lease).filter(|_| is_full_round) {
-                asks.push(Ask { lease, epoch: claim.epoch });
+                asks.push(LeaseRequest { lease, epoch: claim.epoch });
                 if let Some(until) = claim.held_until {
                     self.candidate.renewals.asked += 1;
                     // If the last renewal had been granted, more than this would be left.
@@ -226,7 +226,7 @@ impl Leases {
         self.send_round(asks, now);
     }
 
-    fn begin_claim(&mut self, lease: LeaseId, now: Time) -> Ask {
+    fn begin_claim(&mut self, lease: LeaseId, now: Time) -> LeaseRequest {
         let candidate = &mut self.candidate;
         let epoch = candidate.epochs.get(&lease).copied().unwrap_or(0).saturating_add(1);
         candidate.observe_epoch(lease, epoch);
@@ -235,17 +235,17 @@ impl Leases {
         let granted = BTreeMap::new();
         let refused = BTreeSet::new();
         candidate.claims.insert(lease, Claim { epoch, granted, refused, since: now, held_until: None });
-        Ask { lease, epoch }
+        LeaseRequest { lease, epoch }
     }
 
-    fn send_round(&mut self, asks: Vec<Ask>, now: Time) {
+    fn send_round(&mut self, asks: Vec<LeaseRequest>, now: Time) {
         let candidate = &mut self.candidate;
         candidate.round += 1;
         candidate.rounds.push_back((candidate.round, now));
         if candidate.rounds.len() > ROUNDS_MAX {
             candidate.rounds.pop_front();
         }
-        let message = LeaseMessage::Ask {
+        let message = LeaseMessage::Request {
             voters: self.journal.state.voters.version,
             round: candidate.round,
             incarnation: self.journal.state.incarnation,
@@ -258,7 +258,14 @@ impl Leases {
     }
 
     /// Counts a voter's answers to one round.
-    pub(super) fn on_answers(&mut self, from: NodeId, round: u64, answers: &[Answer], ending: &[Ending], now: Time) {
+    pub(super) fn on_answers(
+        &mut self,
+        from: NodeId,
+        round: u64,
+        answers: &[Answer],
+        ending: &[ExpiringLease],
+        now: Time,
+    ) {
         let Some(&(_, asked)) = self.candidate.rounds.iter().find(|(known, _)| *known == round) else { return };
         self.candidate.answered.insert(from, now);
         let mut open = BTreeMap::new();
@@ -288,7 +295,7 @@ impl Leases {
         self.candidate.next_round = self.candidate.next_round.min(now + NOT_READY_RETRY);
     }
 
-    fn on_granted(&mut self, from: NodeId, ask: Ask, asked: Time, now: Time) {
+    fn on_granted(&mut self, from: NodeId, ask: LeaseRequest, asked: Time, now: Time) {
         let majority = self.voters().majority();
         let Some(claim) = self.candidate.claims.get_mut(&ask.lease).filter(|claim| claim.epoch == ask.epoch) else {
             self.candidate.grant_latency = now.since(asked); // the attempt was given up before
@@ -309,7 +316,7 @@ impl Leases {
         }
     }
 
-    fn on_refused(&mut self, from: NodeId, ask: Ask, now: Time) {
+    fn on_refused(&mut self, from: NodeId, ask: LeaseRequest, now: Time) {
         let voters = self.voters().clone();
         let Some(claim) = self.candidate.claims.get_mut(&ask.lease).filter(|claim| claim.epoch == ask.epoch) else {
             return;

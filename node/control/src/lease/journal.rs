@@ -68,7 +68,7 @@ impl Journal {
     }
 
     /// Marks the state as changed, so that it will be written.
-    pub(super) fn touch(&mut self) {
+    pub(super) fn mark_dirty(&mut self) {
         self.is_dirty = true;
     }
 

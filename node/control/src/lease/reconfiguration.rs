@@ -16,7 +16,7 @@ use std::time::Duration;
 use shoal_protocol::lease::{Ballot, Grant, LeaseId, LeaseMessage, SetVersion, VoterSet};
 use shoal_protocol::{NodeId, Time};
 
-use super::recollection::Recollection;
+use super::disk_trust::DiskTrust;
 use super::{Action, Leases};
 
 /// Time that a proposer waits for a majority before it tries again with a higher ballot.
@@ -217,7 +217,7 @@ impl Leases {
         let accepted = Some((ballot, next));
         if self.journal.state.accepted != accepted {
             self.journal.state.accepted = accepted;
-            self.journal.touch();
+            self.journal.mark_dirty();
         }
         self.change.sealed_since.get_or_insert(now);
         self.send_durably(from, LeaseMessage::Accepted { version, ballot });
@@ -227,7 +227,7 @@ impl Leases {
         self.change.round = self.change.round.max(ballot.round);
         if self.journal.state.promised != ballot {
             self.journal.state.promised = ballot;
-            self.journal.touch();
+            self.journal.mark_dirty();
         }
     }
 
@@ -275,8 +275,8 @@ impl Leases {
         let renews = proposal.renews;
         let concerned: BTreeSet<NodeId> =
             decided.members.iter().chain(&decided.previous).chain(&self.candidate.eligible).copied().collect();
-        if renews && self.recollection == Recollection::Partial {
-            self.recollection = Recollection::Whole;
+        if renews && self.disk_trust == DiskTrust::RolledBack {
+            self.disk_trust = DiskTrust::Trusted;
         }
         self.learn_voters(decided.clone(), now);
         let me = self.me;
@@ -325,11 +325,11 @@ impl Leases {
         let state = &mut self.journal.state;
         state.voters = set.clone();
         (state.promised, state.accepted) = (Ballot::default(), None);
-        self.journal.touch();
+        self.journal.mark_dirty();
         self.change = Reconfiguration { round: 0, ..Reconfiguration::default() };
         self.candidate.voters_changed(now);
         self.push_action(Action::VotersChanged(set.clone()));
-        if set.contains(self.me) && matches!(self.recollection, Recollection::Whole | Recollection::Unproven) {
+        if set.contains(self.me) && matches!(self.disk_trust, DiskTrust::Trusted | DiskTrust::Unverified) {
             self.join(now);
         }
     }
@@ -380,7 +380,7 @@ impl Leases {
         let current = self.voters().version;
         if current < version || (current == version && !self.is_sealed()) {
             self.send_voters(from);
-        } else if self.recollection == Recollection::Whole && self.journal.ready() >= version {
+        } else if self.disk_trust == DiskTrust::Trusted && self.journal.ready() >= version {
             let grants = self.slots.iter().filter_map(|(&lease, slot)| slot.report(lease, now)).collect();
             let is_complete = self.journal.ready() > version;
             self.send_durably(from, LeaseMessage::Grants { version, is_complete, grants });
@@ -425,7 +425,7 @@ impl Leases {
                 self.candidate.observe_epoch(lease, granted.epoch);
             }
         }
-        self.journal.touch();
+        self.journal.mark_dirty();
         self.catch_up(now);
     }
 
@@ -461,7 +461,7 @@ impl Leases {
         if is_adopted && version == self.voters().version {
             self.change.joining = None;
             self.journal.state.ready = version;
-            self.journal.touch();
+            self.journal.mark_dirty();
         }
     }
 }

@@ -220,16 +220,18 @@ fn without_the_fence_the_checks_fail() {
 /// Returns a cluster without faults in which every shard lease is at the node that should hold it.
 fn settled(seed: u64, size: u128) -> Cluster {
     let mut cluster = Cluster::new(seed, size, Faults::default());
-    cluster.expect_within(Duration::from_secs(10), "start", Cluster::is_well);
+    cluster.expect_within(Duration::from_secs(10), "start", Cluster::is_converged);
     cluster.settled = cluster.listed.iter().copied().collect();
-    cluster.expect_within(Duration::from_secs(40), "rebalancing", |cluster| cluster.is_well() && cluster.is_balanced());
+    cluster.expect_within(Duration::from_secs(40), "rebalancing", |cluster| {
+        cluster.is_converged() && cluster.is_balanced()
+    });
     cluster
 }
 
 #[test]
 fn the_first_node_holds_everything_at_once() {
     let mut cluster = Cluster::new(1, 1, Faults::default());
-    let took = cluster.expect_within(Duration::from_secs(1), "acquisition", Cluster::is_well);
+    let took = cluster.expect_within(Duration::from_secs(1), "acquisition", Cluster::is_converged);
     assert!(took <= Duration::from_millis(400), "{took:?}");
 }
 
@@ -252,7 +254,9 @@ fn the_catalog_lease_stays_with_its_holder_when_a_manager_of_higher_rank_returns
     cluster.expect_within(Duration::from_secs(5), "take-over", |cluster| !cluster.holders(LeaseId::CATALOG).is_empty());
     let successor = cluster.holders(LeaseId::CATALOG);
 
-    cluster.expect_within(Duration::from_secs(90), "rebalancing", |cluster| cluster.is_well() && cluster.is_balanced());
+    cluster.expect_within(Duration::from_secs(90), "rebalancing", |cluster| {
+        cluster.is_converged() && cluster.is_balanced()
+    });
     assert_eq!(cluster.holders(LeaseId::CATALOG), successor);
 }
 
@@ -414,9 +418,9 @@ fn a_disk_that_fails_delays_promises_but_not_renewals() {
         }
         // Another node asks for a lease that it cannot get and for one that does not exist.
         if now == 6000 {
-            let ask = |lease| Ask { lease, epoch: 9 };
+            let ask = |lease| LeaseRequest { lease, epoch: 9 };
             let asks = vec![ask(LeaseId(1)), ask(LeaseId(200))];
-            let message = LeaseMessage::Ask { voters: 1, round: 1, incarnation: 1, asks, releases: Vec::new() };
+            let message = LeaseMessage::Request { voters: 1, round: 1, incarnation: 1, asks, releases: Vec::new() };
             leases.handle_event(Event::Message { from: id(2), message }, Time(now));
         }
     }
@@ -437,8 +441,8 @@ fn a_promise_is_not_repeated_before_it_is_on_disk() {
         })
     };
     for round in 1..=2 {
-        let asks = vec![Ask { lease: LeaseId(4), epoch: 1 }];
-        let message = LeaseMessage::Ask { voters: 1, round, incarnation: 1, asks, releases: Vec::new() };
+        let asks = vec![LeaseRequest { lease: LeaseId(4), epoch: 1 }];
+        let message = LeaseMessage::Request { voters: 1, round, incarnation: 1, asks, releases: Vec::new() };
         leases.handle_event(Event::Message { from: other, message }, Time(10 * round));
         assert!(!granted(&mut leases), "round {round}");
     }
@@ -458,14 +462,14 @@ fn no_message_makes_a_node_panic() {
         let set = VoterSet { version, members: vec![other, me, other], previous: vec![me; 9] };
         let next = VoterSet { version, ..VoterSet::first(me).successor([me, other]) };
         let grant = Grant { lease, epoch: max, holder: other, incarnation: max, remaining_ms: max };
-        let ask = Ask { lease: LeaseId(0), epoch: max };
+        let ask = LeaseRequest { lease: LeaseId(0), epoch: max };
         let refused = Answer::Refused { ask, epoch: max, holder: other, remaining_ms: max };
-        let ending = Ending { lease: LeaseId(1), epoch: max, remaining_ms: max };
+        let ending = ExpiringLease { lease: LeaseId(1), epoch: max, remaining_ms: max };
         let release = Release { lease, epoch: max, used: false };
         let mut leases = Leases::new(me, Leases::bootstrap(me), false, Time(0));
         leases.handle_event(Event::Candidates { eligible: vec![me, other], settled: vec![other] }, Time(0));
         for (count, message) in [
-            LeaseMessage::Ask {
+            LeaseMessage::Request {
                 voters: version,
                 round: max,
                 incarnation: max,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use shoal_protocol::lease::{Grant, LeaseId};
 use shoal_protocol::{NodeId, Time};
 
-use super::{HOLD_DURATION, LEASE};
+use super::{GRANT_DURATION, HOLD_DURATION};
 
 /// One start of one node. A lease that was granted to an earlier start of the node does not belong to a later one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
@@ -52,7 +52,7 @@ pub(super) struct GrantState {
 impl GrantState {
     /// Restores a grant from disk. The voter cannot know when it was made, so a `locked` grant counts as made just now.
     pub(super) fn restarted(granted: Granted, locked: bool, now: Time) -> Self {
-        Self { granted: Some(granted), until: if locked { now + LEASE } else { Time(0) }, before: None }
+        Self { granted: Some(granted), until: if locked { now + GRANT_DURATION } else { Time(0) }, before: None }
     }
 
     pub(super) fn granted(&self) -> Option<Granted> {
@@ -75,7 +75,7 @@ impl GrantState {
     pub(super) fn vote(&mut self, requester: Holder, epoch: u64, now: Time) -> Vote {
         let wanted = Granted { epoch, holder: requester };
         if self.granted == Some(wanted) {
-            self.until = now + LEASE;
+            self.until = now + GRANT_DURATION;
             return Vote::Granted { is_new_epoch: false };
         }
         let remaining = self.remaining(now);
@@ -88,7 +88,7 @@ impl GrantState {
                 return Vote::Refused { granted, remaining };
             }
         }
-        *self = Self { granted: Some(wanted), until: now + LEASE, before: Some(self.granted) };
+        *self = Self { granted: Some(wanted), until: now + GRANT_DURATION, before: Some(self.granted) };
         Vote::Granted { is_new_epoch: true }
     }
 
@@ -138,13 +138,13 @@ impl GrantState {
         let agreed = known().all(|other| other == highest || other.epoch < highest.epoch)
             && live().all(|other| other == highest);
         let holder = if agreed { highest.holder } else { Holder::default() };
-        let until = if live().next().is_some() { now + LEASE } else { Time(0) };
+        let until = if live().next().is_some() { now + GRANT_DURATION } else { Time(0) };
         *self = Self { granted: Some(Granted { holder, ..highest }), until, before: None };
     }
 }
 
 /// Returns the time until which a lease certainly belongs to its holder, or `None` if fewer than `majority` voters
-/// granted it. A voter's grant lasts for at least [`LEASE`] after the voter was asked. So no other node can get a
+/// granted it. A voter's grant lasts for at least [`GRANT_DURATION`] after the voter was asked. So no other node can get a
 /// majority while a majority was asked within the last [`HOLD_DURATION`].
 pub(super) fn valid_until(asked: &BTreeMap<NodeId, Time>, majority: usize) -> Option<Time> {
     let mut times: Vec<Time> = asked.values().copied().collect();

@@ -23,7 +23,7 @@ const RESTARTS_MAX: usize = 1_000;
 
 /// A holder's observations of one service. They are kept from plan to plan and dropped with the lease.
 #[derive(Debug, Clone, Default)]
-pub struct Memory {
+pub struct Observations {
     /// Time at which each task was first seen running.
     pub(super) running: BTreeMap<TaskId, Time>,
     /// Time at which each task that should run was first seen to have ended.
@@ -46,7 +46,7 @@ pub struct Memory {
     update_failed_last: Option<TaskId>,
 }
 
-impl Memory {
+impl Observations {
     pub(super) fn note_failure(&mut self, node: NodeId, now: Time) {
         let failures = self.failures.entry(node).or_default();
         failures.push(now);

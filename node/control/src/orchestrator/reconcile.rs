@@ -11,7 +11,7 @@ use shoal_protocol::value::{Progress, Slot, SlotTask, UpdateState};
 use shoal_protocol::{NodeId, TaskId, TaskState, Time};
 
 use super::slot::{KeepUntil, head, is_held_back, should_run, shut_down};
-use super::{Desired, Input, Memory, Plan, reported_state, slot, template_of};
+use super::{Desired, Input, Observations, Plan, reported_state, slot, template_of};
 use crate::scheduler::{Cluster, Node, Placer, Refusals, Request, TaskResources};
 
 mod colocation;
@@ -29,7 +29,7 @@ pub(super) struct Reconciler<'a, 'w> {
     input: Input<'a>,
     desired: &'a Desired,
     cluster: &'w mut Cluster,
-    observations: &'w mut Memory,
+    observations: &'w mut Observations,
     ids: &'w mut dyn FnMut() -> TaskId,
     request: Request<'a>,
     placer: Option<Placer>,
@@ -62,7 +62,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         input: Input<'a>,
         desired: &'a Desired,
         cluster: &'w mut Cluster,
-        observations: &'w mut Memory,
+        observations: &'w mut Observations,
         ids: &'w mut dyn FnMut() -> TaskId,
     ) -> Self {
         let request = Request::new(input.service, &desired.spec.task_template, &desired.ports);
@@ -87,7 +87,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             needs_another_round: false,
             wake: None,
             requested_node,
-            on_node_loss: OnNodeLoss::in_force(&desired.spec.labels, input.waits_for_data),
+            on_node_loss: OnNodeLoss::effective(&desired.spec.labels, input.waits_for_data),
         }
     }
 

@@ -29,7 +29,7 @@ struct World {
     slots: BTreeMap<SlotName, Slot>,
     reports: BTreeMap<(NodeId, TaskId), TaskReport>,
     cluster: Cluster,
-    memory: Memory,
+    memory: Observations,
     progress: Option<Progress>,
     now: Now,
     ids: u128,
@@ -41,7 +41,7 @@ struct World {
     /// True if all nodes support the desired state `ready`.
     prepares: bool,
     waits_for_data: bool,
-    sharers: Sharers,
+    sharers: VolumeSharers,
     /// Images that no node can get.
     missing: BTreeSet<&'static str>,
     /// A node that can get no image any more.
@@ -60,7 +60,7 @@ impl World {
             slots: BTreeMap::new(),
             reports: BTreeMap::new(),
             cluster: Cluster::new((1..=nodes).map(|n| (NodeId(n), node(n))).collect()),
-            memory: Memory::default(),
+            memory: Observations::default(),
             progress: None,
             now: Now { time: Time(1_000), wall: WallTime(1_000_000_000) },
             ids: 0,
@@ -70,7 +70,7 @@ impl World {
             keeps_data: false,
             prepares: true,
             waits_for_data: false,
-            sharers: Sharers::default(),
+            sharers: VolumeSharers::default(),
             missing: BTreeSet::new(),
             cut_off: None,
             told: Vec::new(),
@@ -83,7 +83,7 @@ impl World {
     /// Stores the spec, given as JSON, as the next version of the service.
     fn set(&mut self, spec: &str) {
         let index = self.desired.as_ref().map_or(0, |desired| desired.index.max(desired.update)) + 1;
-        self.desired = Some(Desired::now(&self.object(spec, index), None).unwrap());
+        self.desired = Some(Desired::parse(&self.object(spec, index), None).unwrap());
     }
 
     fn object(&self, spec: &str, index: u64) -> ServiceObject {
@@ -450,7 +450,7 @@ proptest! {
                 Step::StartFirst(_) | Step::End(..) => {}
                 Step::Agents => world.agents(),
                 Step::Pass(millis) => world.pass(Duration::from_millis(millis)),
-                Step::NewHolder => world.memory = Memory::default(),
+                Step::NewHolder => world.memory = Observations::default(),
             }
             world.plan();
             prop_assert!(replacement::at_once(&world) <= 1, "{:?}", world.slots);
@@ -477,7 +477,7 @@ proptest! {
                 Step::StartFirst(_) | Step::End(..) => {}
                 Step::Agents => world.agents(),
                 Step::Pass(millis) => world.pass(Duration::from_millis(millis)),
-                Step::NewHolder => world.memory = Memory::default(),
+                Step::NewHolder => world.memory = Observations::default(),
             }
             let spec = spec(replicas, image, "");
             if world.desired.as_ref().unwrap().spec != ServiceSpec::read(&spec).unwrap() {
@@ -526,7 +526,7 @@ fn converges(steps: Vec<Step>, global: bool) -> Result<(), TestCaseError> {
             }
             Step::Agents => world.agents(),
             Step::Pass(millis) => world.pass(Duration::from_millis(millis)),
-            Step::NewHolder => world.memory = Memory::default(),
+            Step::NewHolder => world.memory = Observations::default(),
         }
         let spec = text(replicas, image, order);
         if world.desired.as_ref().unwrap().spec != ServiceSpec::read(&spec).unwrap() {

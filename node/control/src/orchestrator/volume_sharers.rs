@@ -14,14 +14,14 @@ use crate::store::Store;
 
 /// The nodes of the other services that mount a volume of one service.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Sharers {
+pub struct VolumeSharers {
     /// The nodes that have a task of such a service, each with the name of one of these services.
     pub nodes: BTreeMap<NodeId, String>,
     /// The name of an older such service whose task has not been placed yet.
     pub unplanned: Option<String>,
 }
 
-impl Sharers {
+impl VolumeSharers {
     /// Looks up the sharers of a service.
     pub fn find(service: ServiceId, store: &Store, cluster: &Cluster) -> Self {
         let mut sharers = Self::default();
@@ -55,5 +55,5 @@ fn shares_volume(spec: &ServiceSpec, other: &ServiceSpec) -> bool {
 
 /// Returns true if a service waits for a lost node without a limit.
 fn waits_indefinitely(spec: &ServiceSpec, store: &Store) -> bool {
-    OnNodeLoss::in_force(&spec.labels, store.waits_for_data()).patience(true).is_none()
+    OnNodeLoss::effective(&spec.labels, store.waits_for_data()).timeout(true).is_none()
 }

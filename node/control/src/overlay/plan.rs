@@ -12,7 +12,7 @@ use shoal_protocol::spec::{ContainerSpec, EndpointMode, NetworkAttachment, Publi
 use shoal_protocol::value::{ServiceObject, SlotTask, Value};
 use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, Record, ServiceId, TaskId, TaskState};
 
-use super::assigned::{AssignedAddresses, node_owns};
+use super::addresses::{AssignedAddresses, node_owns};
 use super::standalone::{self, Standalones};
 use super::{MTU_DEFAULT, Plan, PlannedNetwork, TASKS_PREFIX};
 use crate::routes::reachable;
@@ -23,10 +23,10 @@ use crate::view::Health;
 pub type Templates = BTreeMap<TaskId, Result<Arc<TaskTemplate>, String>>;
 
 /// Returns the plan that a starting daemon uses until it has loaded its state and can call [`plan`].
-pub fn first(records: &[Record]) -> Plan {
-    let level = records.iter().find(|record| record.key == Key::LEVEL).map(Value::open);
+pub fn initial(records: &[Record]) -> Plan {
+    let level = records.iter().find(|record| record.key == Key::LEVEL).map(Value::from_record);
     let level = if let Some(Ok(Some(Value::Level(level)))) = level { level } else { Level::FIRST };
-    Plan { goes_back: may_downgrade(level), ..Plan::default() }
+    Plan { may_downgrade: may_downgrade(level), ..Plan::default() }
 }
 
 fn may_downgrade(level: Level) -> bool {
@@ -43,7 +43,7 @@ pub fn plan(
     standalones: &Standalones,
     health: impl Fn(NodeId) -> Health,
 ) -> Plan {
-    let mut plan = Plan { goes_back: may_downgrade(store.level()), ..Plan::default() };
+    let mut plan = Plan { may_downgrade: may_downgrade(store.level()), ..Plan::default() };
     let mut attachable = Vec::new();
     for id in assigned.networks() {
         let block = store.network(id).and_then(NetworkState::block_in_use);
@@ -55,13 +55,13 @@ pub fn plan(
             mtu: spec.as_ref().ok().and_then(NetworkRequest::mtu).unwrap_or(MTU_DEFAULT),
             is_internal: spec.as_ref().is_ok_and(|spec| spec.internal),
             stack: spec.map_or_else(|_| String::new(), |spec| stack(&spec.labels)),
-            here: assigned.within(id).cloned().unwrap_or_default(),
+            local_containers: assigned.in_network(id).cloned().unwrap_or_default(),
             ..PlannedNetwork::new(head.name.clone(), block.subnet, block.gateway)
         };
         plan.networks.insert(id, network);
         let shares = store.shares(id).into_iter().flat_map(|shares| &shares.nodes);
         let others = shares.filter(|(node, _)| **node != me);
-        plan.away.extend(others.flat_map(|(node, shares)| shares.iter().map(|share| (*share, *node))));
+        plan.remote_shares.extend(others.flat_map(|(node, shares)| shares.iter().map(|share| (*share, *node))));
     }
     if plan.networks.is_empty() {
         return plan;
@@ -82,13 +82,15 @@ pub fn plan(
     }
     plan.gone = released_addresses(store, &plan, &health);
     plan.servers.extend(standalones.servers());
-    let here: BTreeSet<TaskId> = plan.networks.values().flat_map(|network| network.here.values().copied()).collect();
+    let here: BTreeSet<TaskId> =
+        plan.networks.values().flat_map(|network| network.local_containers.values().copied()).collect();
     for (service, _, task) in store.slots_on(me).filter(|(_, _, task)| here.contains(&task.id)) {
         let stack = store.service_spec(service).map_or_else(String::new, |spec| stack(&spec.labels));
         if !stack.is_empty() {
             plan.stacks.insert(task.id, stack);
         }
-        let mut networks = plan.networks.values().filter(|network| network.here.values().any(|here| *here == task.id));
+        let mut networks =
+            plan.networks.values().filter(|network| network.local_containers.values().any(|here| *here == task.id));
         let servers = templates.get(&task.id).and_then(|template| template.as_ref().ok());
         let servers = servers.map_or(&[][..], |template| &template.container_spec.dns.nameservers);
         if networks.all(|network| network.is_internal) && task.ports.is_empty() {

@@ -11,7 +11,7 @@ use shoal_protocol::address::{NAME_BYTES_MAX, NAMES_MAX, STANDALONE_MAX};
 use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::{Kind, NodeId, ObjectId, TaskId, Time};
 
-use super::assigned::{AssignedAddresses, node_owns};
+use super::addresses::{AssignedAddresses, node_owns};
 use super::{Attachment, PlannedNetwork};
 use crate::store::Store;
 
@@ -23,7 +23,7 @@ pub const RESERVED_FOR: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Standalone {
     /// Endpoints of the container in its networks.
-    pub places: BTreeMap<ObjectId, StandalonePlace>,
+    pub endpoints: BTreeMap<ObjectId, StandaloneEndpoint>,
     /// DNS servers for names that no network knows. `None` means those of the machine; with an empty list such names
     /// are not looked up.
     pub servers: Option<Vec<String>>,
@@ -31,7 +31,7 @@ pub struct Standalone {
 
 /// The endpoint of a standalone container in one network.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StandalonePlace {
+pub struct StandaloneEndpoint {
     /// IPv4 address of the container, which it keeps as long as it exists.
     pub address: Ipv4Addr,
     /// Names by which other containers find it, its own name first; empty while the container does not run.
@@ -56,11 +56,13 @@ pub struct Standalones {
 
 impl Standalones {
     /// Replaces the list of the engine's containers. Addresses that were reserved for one of them now belong to it.
-    pub fn found(&mut self, containers: BTreeMap<TaskId, Standalone>, assigned: &mut AssignedAddresses) {
+    pub fn set_containers(&mut self, containers: BTreeMap<TaskId, Standalone>, assigned: &mut AssignedAddresses) {
         assigned.retain(|id| !self.containers.contains_key(&id));
         for (id, container) in &containers {
-            assigned
-                .adopt(*id, &container.places.iter().map(|(network, endpoint)| (*network, endpoint.address)).collect());
+            assigned.adopt(
+                *id,
+                &container.endpoints.iter().map(|(network, endpoint)| (*network, endpoint.address)).collect(),
+            );
         }
         self.containers = containers;
         let is_kept = |id, attachment: &Attachment| assigned.is_owner(id, attachment.network, attachment.address);
@@ -90,8 +92,8 @@ impl Standalones {
 
     /// Calls `choose` to get an attachment in each reserved network, as long as the node stays within
     /// [`STANDALONE_MAX`].
-    pub fn place(&mut self, mut choose: impl FnMut(TaskId, ObjectId) -> Result<Attachment, String>) {
-        let mut count: usize = self.containers.values().map(|container| container.places.len()).sum();
+    pub fn assign_reserved(&mut self, mut choose: impl FnMut(TaskId, ObjectId) -> Result<Attachment, String>) {
+        let mut count: usize = self.containers.values().map(|container| container.endpoints.len()).sum();
         for (id, reserved) in &mut self.reserved {
             count += reserved.networks.len();
             if reserved.attachments.is_ok() {
@@ -116,7 +118,7 @@ impl Standalones {
     }
 
     /// Returns whether an ID belongs to a standalone container.
-    pub fn has(&self, id: TaskId) -> bool {
+    pub fn contains(&self, id: TaskId) -> bool {
         self.containers.contains_key(&id) || self.reserved.contains_key(&id)
     }
 
@@ -127,15 +129,15 @@ impl Standalones {
 
     /// Returns one address of a running container for each network that has any.
     pub fn running(&self) -> impl Iterator<Item = (ObjectId, Ipv4Addr)> {
-        let endpoints = self.containers.values().flat_map(|container| &container.places);
+        let endpoints = self.containers.values().flat_map(|container| &container.endpoints);
         let running = endpoints.filter(|(_, endpoint)| !endpoint.names.is_empty());
         running.map(|(network, endpoint)| (*network, endpoint.address)).collect::<BTreeMap<_, _>>().into_iter()
     }
 
     /// Returns the running containers in a network with their names, limited to what other nodes accept.
-    pub fn within(&self, network: ObjectId) -> BTreeMap<Ipv4Addr, Vec<String>> {
-        let endpoints = self.containers.values().filter_map(|container| container.places.get(&network));
-        let with_names = |endpoint: &StandalonePlace| {
+    pub fn in_network(&self, network: ObjectId) -> BTreeMap<Ipv4Addr, Vec<String>> {
+        let endpoints = self.containers.values().filter_map(|container| container.endpoints.get(&network));
+        let with_names = |endpoint: &StandaloneEndpoint| {
             let names = endpoint.names.iter().filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
             (endpoint.address, names.take(NAMES_MAX).cloned().collect::<Vec<_>>())
         };
@@ -144,7 +146,7 @@ impl Standalones {
 }
 
 /// Returns the number of addresses that managers grant a node for standalone containers in a network.
-pub fn room(store: &Store, network: ObjectId) -> usize {
+pub fn address_limit(store: &Store, network: ObjectId) -> usize {
     let spec = store.object(Kind::Network, network).map(|head| NetworkRequest::read(&head.spec));
     if matches!(spec, Some(Ok(spec)) if spec.attachable) { STANDALONE_MAX } else { 0 }
 }
@@ -182,7 +184,7 @@ mod tests {
     use shoal_protocol::{ClusterId, Key, ServiceId, Stamp, TaskState, WallTime};
 
     use super::*;
-    use crate::core::write_rules::{Moment, plan_write};
+    use crate::core::catalog::write_rules::{WriteVersion, plan_write};
     use crate::overlay::plan::plan;
     use crate::overlay::{Lookup, Plan};
     use crate::view::Health;
@@ -221,7 +223,7 @@ mod tests {
             },
             Write::CreateService { id: WEB, spec: service, credentials: None },
         ] {
-            let at = Moment { index: store.last_index() + 1, wall: WallTime(7) };
+            let at = WriteVersion { index: store.last_index() + 1, wall: WallTime(7) };
             for (key, value) in plan_write(&write, &store, |_| false, at).unwrap().changes {
                 put(&mut store, key, &value.unwrap());
             }
@@ -267,7 +269,7 @@ mod tests {
             ("stolen", true, Lookup::Unknown), // the address is not in the node's shares
             ("old", true, Lookup::Unknown),   // its node is lost
         ] {
-            assert_eq!(planned(&store(attachable)).look_up(TaskId(70), name), want, "{name} {attachable}");
+            assert_eq!(planned(&store(attachable)).resolve(TaskId(70), name), want, "{name} {attachable}");
         }
     }
 
@@ -310,8 +312,8 @@ mod tests {
         report(&mut store, TaskState::Running, &[9, 5, 40, 254]);
         let plan = planned(&store);
         assert_eq!(plan.networks[&NETWORK].services[&address(254)], BTreeSet::from([address(9)]));
-        assert_eq!(plan.look_up(TaskId(70), "tasks.web"), Lookup::Addresses(vec![address(9)]));
-        let by_short_id = plan.look_up(TaskId(70), &"09".repeat(6));
+        assert_eq!(plan.resolve(TaskId(70), "tasks.web"), Lookup::Addresses(vec![address(9)]));
+        let by_short_id = plan.resolve(TaskId(70), &"09".repeat(6));
         assert_eq!(by_short_id, Lookup::Addresses(vec![address(9)]), "an engine's container has an ID of its own");
     }
 }

@@ -117,7 +117,7 @@ fn capacity_refusal(request: &Request<'_>, node: &Node, service_tasks: u64) -> O
     let usage = &node.usage;
     if lacks(wanted.nano_cpus, usage.nano_cpus, node.nano_cpus)
         || lacks(wanted.memory_bytes, usage.memory_bytes, node.memory_bytes)
-        || !usage.generic.leaves(&request.generic, &node.generic)
+        || !usage.generic.has_available(&request.generic, &node.generic)
     {
         return Some(Filter::Resources);
     }

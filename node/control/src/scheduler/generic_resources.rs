@@ -54,7 +54,7 @@ impl GenericUsage {
     }
 
     /// Returns whether a node that offers `offered` has the wanted number of each kind left.
-    pub fn leaves(&self, wanted: &BTreeMap<String, u64>, offered: &GenericResources) -> bool {
+    pub fn has_available(&self, wanted: &BTreeMap<String, u64>, offered: &GenericResources) -> bool {
         wanted.iter().all(|(kind, &count)| count <= self.available(kind, offered))
     }
 
@@ -71,7 +71,7 @@ impl GenericUsage {
     }
 
     /// Chooses the resources for a task; for named units, the first names that are free. The caller has checked with
-    /// [`GenericUsage::leaves`] that there are enough.
+    /// [`GenericUsage::has_available`] that there are enough.
     pub fn choose(&self, wanted: &BTreeMap<String, u64>, offered: &GenericResources) -> GenericResources {
         let choose = |(kind, &count): (&String, &u64)| {
             let amount = match offered.0.get(kind) {
@@ -90,7 +90,7 @@ impl GenericUsage {
 }
 
 /// Returns the resources in `assigned` that are not in `other`.
-pub fn beyond(assigned: &GenericResources, other: &GenericResources) -> GenericResources {
+pub fn difference(assigned: &GenericResources, other: &GenericResources) -> GenericResources {
     let rest = |(kind, amount): (&String, &Amount)| {
         let rest = match (amount, other.0.get(kind)) {
             (Amount::Count(count), Some(Amount::Count(others))) => Amount::Count(count.saturating_sub(*others)),
@@ -145,28 +145,34 @@ mod tests {
         let first = usage.choose(&wanted("gpu", 2), &offered);
         assert_eq!(first, resources(&["gpu=a", "gpu=b"]));
         usage.add(&first);
-        assert!(usage.leaves(&wanted("gpu", 1), &offered) && !usage.leaves(&wanted("gpu", 2), &offered));
+        assert!(usage.has_available(&wanted("gpu", 1), &offered) && !usage.has_available(&wanted("gpu", 2), &offered));
         let second = usage.choose(&wanted("gpu", 1), &offered);
         assert_eq!(second, resources(&["gpu=c"]));
         usage.add(&second);
-        assert!(!usage.leaves(&wanted("gpu", 1), &offered));
+        assert!(!usage.has_available(&wanted("gpu", 1), &offered));
         usage.remove(&first);
         assert_eq!(usage.choose(&wanted("gpu", 1), &offered), resources(&["gpu=a"]));
         usage.remove(&second);
         assert_eq!(usage, GenericUsage::default());
-        assert!(usage.leaves(&wanted("ssd", 2), &offered) && !usage.leaves(&wanted("ssd", 3), &offered));
-        assert!(!usage.leaves(&wanted("fpga", 1), &offered), "a kind that the node does not have");
+        assert!(usage.has_available(&wanted("ssd", 2), &offered) && !usage.has_available(&wanted("ssd", 3), &offered));
+        assert!(!usage.has_available(&wanted("fpga", 1), &offered), "a kind that the node does not have");
     }
 
     #[test]
     fn a_node_that_changed_what_it_offers_gives_nothing_twice() {
         let mut usage = GenericUsage::default();
         usage.add(&resources(&["gpu=a", "gpu=gone"]));
-        assert!(!usage.leaves(&wanted("gpu", 1), &resources(&["gpu=2"])), "names count where there are numbers now");
-        assert!(usage.leaves(&wanted("gpu", 1), &resources(&["gpu=a", "gpu=b"])));
+        assert!(
+            !usage.has_available(&wanted("gpu", 1), &resources(&["gpu=2"])),
+            "names count where there are numbers now"
+        );
+        assert!(usage.has_available(&wanted("gpu", 1), &resources(&["gpu=a", "gpu=b"])));
         let mut usage = GenericUsage::default();
         usage.add(&resources(&["gpu=1"]));
-        assert!(!usage.leaves(&wanted("gpu", 1), &resources(&["gpu=a"])), "a number counts where there are names now");
+        assert!(
+            !usage.has_available(&wanted("gpu", 1), &resources(&["gpu=a"])),
+            "a number counts where there are names now"
+        );
     }
 
     #[test]
@@ -177,7 +183,11 @@ mod tests {
             (&["gpu=a"], &["gpu=1"], &["gpu=a"]),
             (&["gpu=2"], &[], &["gpu=2"]),
         ] {
-            assert_eq!(beyond(&resources(assigned), &resources(other)), resources(want), "{assigned:?} and {other:?}");
+            assert_eq!(
+                difference(&resources(assigned), &resources(other)),
+                resources(want),
+                "{assigned:?} and {other:?}"
+            );
         }
     }
 

@@ -292,7 +292,7 @@ fn generic_resources_are_given_to_one_task_each() {
         node("n3"),
     ]);
     let mut template = TaskTemplate::default();
-    template.resources.reservations.generic_resources = vec![GenericResource::counted("gpu", 1)];
+    template.resources.reservations.generic_resources = vec![GenericResource::discrete("gpu", 1)];
     let request = Request::new(SERVICE, &template, &[]);
     let results: Vec<Result<(u128, GenericResources), String>> = place_many(&request, 4, &mut cluster)
         .into_iter()
@@ -336,7 +336,7 @@ prop_compose! {
         nano_cpus in 0u64..3, memory in 0u64..3, max_replicas in 0u64..3, depth in 0usize..3, gpus in 0i64..3,
     ) -> TaskTemplate {
         let mut template = spread_over(&["node.labels.zone", "node.labels.rack"][..depth]);
-        template.resources.reservations.generic_resources = vec![GenericResource::counted("gpu", gpus)];
+        template.resources.reservations.generic_resources = vec![GenericResource::discrete("gpu", gpus)];
         template.resources.reservations.nano_cpus = nano_cpus * 500_000_000;
         template.resources.reservations.memory_bytes = memory * GIB / 3;
         template.placement.max_replicas = max_replicas;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use shoal_protocol::lease::VoterSet;
 use shoal_protocol::{Key, NodeId, Stamp, Time};
 
-use super::disk_trust::Recollection;
+use super::disk_trust::DiskTrust;
 use crate::store::Store;
 
 /// Interval at which a running voter increments its incarnation. An older snapshot is detected even if the node was
@@ -26,7 +26,7 @@ pub(crate) const INCARNATION_INTERVAL: Duration = Duration::from_secs(3600);
 #[derive(Debug)]
 pub(crate) struct RollbackDetector {
     me: NodeId,
-    trust: Recollection,
+    trust: DiskTrust,
     /// The incarnation on disk, and whether a write of another one is in flight.
     persisted: u64,
     is_persisting: bool,
@@ -43,7 +43,7 @@ pub(crate) struct RollbackDetector {
 /// The response to a status that a forgotten start of this node wrote.
 #[derive(Debug)]
 pub(crate) struct DetectedRollback {
-    pub(crate) trust: Recollection,
+    pub(crate) trust: DiskTrust,
     /// The incarnation to continue with; `None` if a clone is running, whose records are left to win.
     pub(crate) incarnation: Option<u64>,
 }
@@ -51,7 +51,7 @@ pub(crate) struct DetectedRollback {
 impl RollbackDetector {
     /// A node that never ran before has nothing to forget.
     pub(crate) fn new(me: NodeId, incarnation: u64, restarted: bool, is_disabled: bool, now: Time) -> Self {
-        let trust = if restarted && !is_disabled { Recollection::Unproven } else { Recollection::Whole };
+        let trust = if restarted && !is_disabled { DiskTrust::Unverified } else { DiskTrust::Trusted };
         Self {
             me,
             trust,
@@ -66,19 +66,19 @@ impl RollbackDetector {
 
     /// Returns whether the disk has not been verified yet.
     pub(crate) fn is_unverified(&self) -> bool {
-        self.trust == Recollection::Unproven
+        self.trust == DiskTrust::Unverified
     }
 
     /// Returns a warning if the disk was rolled back or cloned.
     pub(crate) fn warning(&self) -> Option<String> {
         match self.trust {
-            Recollection::Whole | Recollection::Unproven => None,
-            Recollection::Partial => Some(
+            DiskTrust::Trusted | DiskTrust::Unverified => None,
+            DiskTrust::RolledBack => Some(
                 "this node's data directory is an earlier copy: it votes again once it has caught up with the other \
                  voters"
                     .to_owned(),
             ),
-            Recollection::Shared => Some(format!(
+            DiskTrust::Cloned => Some(format!(
                 "another daemon runs with a copy of this node's data directory, on {}: stop one of them permanently, \
                  then restart the other; until then this node does not vote",
                 self.clone_host
@@ -91,7 +91,7 @@ impl RollbackDetector {
     pub(crate) fn verify(&mut self, voters: &VoterSet, is_synced: bool) -> bool {
         let is_verified = self.is_unverified() && (voters.members == [self.me] || is_synced);
         if is_verified {
-            self.trust = Recollection::Whole;
+            self.trust = DiskTrust::Trusted;
         }
         is_verified
     }
@@ -107,19 +107,19 @@ impl RollbackDetector {
         let newer = store.stamp(&Key::NodeStatus(self.me)).filter(|stamp| *stamp > written)?;
         self.trust = match self.trust {
             _ if self.is_disabled => return None,
-            Recollection::Shared => return None,
+            DiskTrust::Cloned => return None,
             // No other node can know what the only voter granted.
-            _ if voters.members == [self.me] => Recollection::Whole,
+            _ if voters.members == [self.me] => DiskTrust::Trusted,
             // Another machine answers each higher incarnation of this one with a higher one still.
-            _ if self.was_overtaken => Recollection::Shared,
-            Recollection::Whole | Recollection::Unproven | Recollection::Partial => Recollection::Partial,
+            _ if self.was_overtaken => DiskTrust::Cloned,
+            DiskTrust::Trusted | DiskTrust::Unverified | DiskTrust::RolledBack => DiskTrust::RolledBack,
         };
         self.was_overtaken |= is_synced;
         if let Some(status) = store.node_status(self.me) {
             let address = status.address.map(|address| format!(" ({address})")).unwrap_or_default();
             self.clone_host = format!("{}{address}", status.hostname);
         }
-        let incarnation = (self.trust != Recollection::Shared).then(|| newer.epoch.saturating_add(1));
+        let incarnation = (self.trust != DiskTrust::Cloned).then(|| newer.epoch.saturating_add(1));
         Some(DetectedRollback { trust: self.trust, incarnation })
     }
 
@@ -131,17 +131,17 @@ impl RollbackDetector {
         &mut self,
         current: u64,
         voters: &VoterSet,
-        leases: Recollection,
+        leases: DiskTrust,
         is_synced: bool,
         now: Time,
     ) -> Option<u64> {
         let is_voter = voters.contains(self.me);
-        if self.trust == Recollection::Partial && is_synced && (leases == Recollection::Whole || !is_voter) {
-            self.trust = Recollection::Whole;
+        if self.trust == DiskTrust::RolledBack && is_synced && (leases == DiskTrust::Trusted || !is_voter) {
+            self.trust = DiskTrust::Trusted;
         }
         let is_old = is_voter && now.since(self.since) >= INCARNATION_INTERVAL;
         let incarnation = current + u64::from(is_old);
-        if self.trust != Recollection::Whole || self.is_persisting || incarnation <= self.persisted {
+        if self.trust != DiskTrust::Trusted || self.is_persisting || incarnation <= self.persisted {
             return None;
         }
         self.is_persisting = true;

@@ -6,14 +6,14 @@
 
 /// How far a node can rely on the state on its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Recollection {
+pub enum DiskTrust {
     /// The disk has everything that this node ever granted and promised.
     #[default]
-    Whole,
+    Trusted,
     /// The disk may have been rolled back. The node neither grants nor acquires leases until it knows.
-    Unproven,
+    Unverified,
     /// The disk was rolled back, so it may lack promises. The node votes again in the next voter set.
-    Partial,
+    RolledBack,
     /// Another daemon votes with a clone of the disk. This one stops voting.
-    Shared,
+    Cloned,
 }

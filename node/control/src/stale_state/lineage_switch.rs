@@ -32,7 +32,7 @@ const WARNING_RETENTION: Duration = Duration::from_secs(30 * 86_400);
 
 /// Changes of a former lineage that this node had and the current lineage lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct LeftBehind {
+pub struct LostChanges {
     /// The time at which the cluster was recovered.
     recovered: WallTime,
     /// The time at which the list was complete; `None` while this node still takes over the new state.
@@ -41,7 +41,7 @@ pub struct LeftBehind {
     objects: BTreeMap<Key, (String, Option<u128>)>,
 }
 
-impl LeftBehind {
+impl LostChanges {
     /// Returns the message for operators, or `None` if nothing was lost.
     fn describe(&self) -> Option<String> {
         self.noticed.filter(|_| !self.objects.is_empty())?;
@@ -94,7 +94,7 @@ pub(crate) fn check(record: &Record, store: &Store) -> LineageCheck {
     if !has_lineage(&record.key) || record.stamp.lineage == store.lineage_id() {
         return LineageCheck::Accept;
     }
-    match Value::open(record) {
+    match Value::from_record(record) {
         Ok(Some(Value::Lineage(lineage))) if record.key == Key::Lineage && is_newer => LineageCheck::Switch(lineage),
         _ => LineageCheck::Reject,
     }
@@ -103,25 +103,25 @@ pub(crate) fn check(record: &Record, store: &Store) -> LineageCheck {
 /// The progress of this node's last switch to a newer lineage.
 #[derive(Debug)]
 pub(crate) struct LineageSwitch {
-    lost_changes: Option<LeftBehind>,
+    lost_changes: Option<LostChanges>,
 }
 
 impl LineageSwitch {
     /// Continues with the lost changes that are on disk.
-    pub(crate) fn new(lost_changes: Option<LeftBehind>) -> Self {
+    pub(crate) fn new(lost_changes: Option<LostChanges>) -> Self {
         Self { lost_changes }
     }
 
     /// Begins to take over the state of a newer lineage.
     pub(crate) fn begin(&mut self, lineage: &Lineage, store: &Store, pending: Option<&Proposal>) {
-        let shared = lineage.shares_with(store.lineage());
+        let shared = lineage.last_common_index(store.lineage());
         // What an earlier recovery lost is still lost.
         let mut objects = self.lost_changes.take().map(|lost| lost.objects).unwrap_or_default();
         objects.extend(written_after(store, pending, shared));
         while objects.len() > LOST_CHANGES_MAX {
             objects.pop_last();
         }
-        let lost = LeftBehind { recovered: lineage.since, noticed: None, objects };
+        let lost = LostChanges { recovered: lineage.since, noticed: None, objects };
         warn!(from = %lineage.from, recovered = %lineage.since, "cluster was recovered from another node's state; switching to that state");
         self.lost_changes = Some(lost);
     }
@@ -154,7 +154,7 @@ impl LineageSwitch {
     }
 
     /// Returns the changes of former lineages that were lost, to be kept when the cluster is recovered from this node.
-    pub(crate) fn lost_changes(&self) -> Option<&LeftBehind> {
+    pub(crate) fn lost_changes(&self) -> Option<&LostChanges> {
         self.lost_changes.as_ref()
     }
 
@@ -169,7 +169,7 @@ impl LineageSwitch {
             |at: WallTime| at.0.saturating_add(u64::try_from(WARNING_RETENTION.as_nanos()).unwrap_or(u64::MAX));
         let is_expired = self.lost_changes.as_ref().and_then(|lost| lost.noticed).is_some_and(|at| expiry(at) <= now.0);
         if is_expired {
-            self.lost_changes = Some(LeftBehind { noticed: Some(now), ..LeftBehind::default() });
+            self.lost_changes = Some(LostChanges { noticed: Some(now), ..LostChanges::default() });
         }
         is_expired
     }
@@ -213,7 +213,7 @@ pub(crate) fn describe(record: &Record) -> Option<String> {
 
 /// Returns the name of an object from its record, without the replicated state.
 fn name_in(record: &Record) -> Option<String> {
-    match Value::open(record).ok()?? {
+    match Value::from_record(record).ok()?? {
         Value::Service(service) => ServiceSpec::read(&service.spec).ok().map(|spec| spec.name),
         Value::Object(object) => Some(object.head.name),
         Value::Node(_) => {
@@ -232,8 +232,8 @@ fn name_in(record: &Record) -> Option<String> {
 /// every new lineage changes.
 fn content_hash(record: &Record) -> u128 {
     let (stamp, author) = Default::default();
-    let body = match Value::open(record) {
-        Ok(Some(Value::Node(node))) => Value::Node(NodeObject { index: 0, ..node }).seal().ok(),
+    let body = match Value::from_record(record) {
+        Ok(Some(Value::Node(node))) => Value::Node(NodeObject { index: 0, ..node }).encode().ok(),
         _ => record.body.clone(),
     };
     Record { stamp, author, body, ..record.clone() }.hash()

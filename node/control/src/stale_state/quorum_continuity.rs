@@ -45,7 +45,7 @@ pub(super) struct QuorumContinuity {
 impl QuorumContinuity {
     /// A node that has just started a lineage for a live majority continues that majority's period.
     pub(super) fn new(me: NodeId, restarted: bool, store: &Store, now: Now) -> Self {
-        let is_successor = !restarted && store.lineage().is_some_and(Lineage::is_of_majority);
+        let is_successor = !restarted && store.lineage().is_some_and(Lineage::is_started_by_majority);
         let since = store.node_status(me).filter(|_| is_successor).map(|status| status.quorum_since);
         let since = since.unwrap_or_default();
         Self { since, age_at: (now.time, now.wall.since(since)), ..Self::default() }
@@ -110,7 +110,8 @@ impl QuorumContinuity {
         let managers = || store.nodes().filter(|(_, _, spec)| spec.role == Role::Manager).map(|(node, ..)| node);
         // A manager that is merely alive may follow another lineage. A voter that responds does not.
         let do_most_vote = || answering * 2 > managers().count();
-        let has_majority = has_quorum && (store.lineage().is_none_or(Lineage::is_of_majority) || do_most_vote());
+        let has_majority =
+            has_quorum && (store.lineage().is_none_or(Lineage::is_started_by_majority) || do_most_vote());
         let reported: Vec<_> =
             self.reported.iter().filter_map(|(node, since)| Some((*since, clock_of(*node)?))).collect();
         self.tick(has_quorum, has_majority, &reported, now);

@@ -80,7 +80,7 @@ impl StrayLineages {
                 | PeerMessage::Pong { .. }
                 | PeerMessage::Probe { .. }
                 | PeerMessage::Probed { .. }
-                | PeerMessage::Farewell { .. }
+                | PeerMessage::Departure { .. }
         );
         is_about_state && self.ignores(from)
     }
@@ -150,7 +150,7 @@ impl StrayLineages {
     ) -> bool {
         let current = store.lineage_id();
         let is_later = |record: &&Record| record.key == Key::Lineage && record.stamp.lineage > current;
-        let Some(Ok(Some(Value::Lineage(lineage)))) = records.first().filter(is_later).map(Value::open) else {
+        let Some(Ok(Some(Value::Lineage(lineage)))) = records.first().filter(is_later).map(Value::from_record) else {
             return false;
         };
         let decision = self.decide(&lineage, store, clocks, role, now);
@@ -173,7 +173,7 @@ impl StrayLineages {
     ) -> LineageDecision {
         let continuity = &self.continuity;
         let current = store.lineage_id();
-        let is_successor = lineage.is_against(current) || lineage.has_majority_of(current);
+        let is_successor = lineage.rejects(current) || lineage.continues_majority_of(current);
         // A node without a state of its own has nothing to give up.
         if store.cluster().is_none() || lineage.id <= current || is_successor {
             return LineageDecision::Follow;

@@ -71,7 +71,7 @@ pub fn check(record: &Record) -> Result<(), RecordError> {
 }
 
 /// Checks whether `from` may send this record. Managers may send any record, workers only their own statuses.
-pub fn authority(record: &Record, from: NodeId, from_role: Role) -> Result<(), RecordError> {
+pub fn authorize(record: &Record, from: NodeId, from_role: Role) -> Result<(), RecordError> {
     if is_authorized(&record.key, from, from_role) { Ok(()) } else { Err(RecordError::Unauthorized { from }) }
 }
 

@@ -154,7 +154,7 @@ pub(super) enum Content {
 impl Content {
     pub(super) fn read(key: &Key, schema: u16, body: &[u8]) -> Result<Self, ValueError> {
         let invalid = |_| ValueError::Invalid("spec is not valid JSON of its type");
-        Ok(match Value::read(key, schema, body)? {
+        Ok(match Value::decode(key, schema, body)? {
             Value::Node(node) => {
                 let spec = NodeSpec::read(&node.spec).map_err(invalid)?;
                 Self::Node(Box::new((node, spec)))

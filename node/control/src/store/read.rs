@@ -250,7 +250,7 @@ impl Store {
     /// Decodes a secret, config or network with its data.
     pub fn object_with_data(&self, kind: Kind, id: ObjectId) -> Option<Object> {
         let record = self.record(&Key::Object(kind, id))?;
-        if let Ok(Some(Value::Object(object))) = Value::open(&record) { Some(object) } else { None }
+        if let Ok(Some(Value::Object(object))) = Value::from_record(&record) { Some(object) } else { None }
     }
 
     /// Returns the ID of the ingress network, which every cluster has without any request to create it.
@@ -329,18 +329,18 @@ impl Store {
     /// Returns the JSON of a task's template, which may be in a record of its own; `None` until that has arrived.
     pub fn template<'a>(&'a self, service: ServiceId, task: &'a SlotTask) -> Option<&'a str> {
         match &task.template {
-            TemplateRef::Whole(json) => Some(json),
-            TemplateRef::Named(hash) => self.shared_template(service, *hash),
+            TemplateRef::Inline(json) => Some(json),
+            TemplateRef::Hash(hash) => self.shared_template(service, *hash),
         }
     }
 
     /// Returns a task with the JSON of its template in it, if that has arrived.
     pub fn with_template(&self, service: ServiceId, task: &SlotTask) -> SlotTask {
         let mut task = task.clone();
-        if let TemplateRef::Named(hash) = task.template
+        if let TemplateRef::Hash(hash) = task.template
             && let Some(json) = self.shared_template(service, hash)
         {
-            task.template = TemplateRef::Whole(json.to_owned());
+            task.template = TemplateRef::Inline(json.to_owned());
         }
         task
     }
@@ -358,7 +358,7 @@ impl Store {
         let mut unreferenced: BTreeSet<Key> = present.map(|(key, _)| *key).collect();
         for (service, _, slot) in self.all_slots() {
             for task in &slot.tasks {
-                if let TemplateRef::Named(hash) = task.template {
+                if let TemplateRef::Hash(hash) = task.template {
                     unreferenced.remove(&Key::template(service, hash));
                 }
             }

@@ -170,7 +170,7 @@ enum Body {
 impl Body {
     fn of(&self, key: &Key) -> (u16, Option<Vec<u8>>) {
         match self {
-            Self::Good(variant) => (SCHEMA, Some(value_for(key, *variant).seal().unwrap())),
+            Self::Good(variant) => (SCHEMA, Some(value_for(key, *variant).encode().unwrap())),
             Self::Removed => (SCHEMA, None),
             Self::Collected if key.is_collectable() => (SCHEMA_COLLECTED, None),
             Self::Collected => (SCHEMA, None),

@@ -10,7 +10,7 @@ use shoal_protocol::TaskId;
 use shoal_protocol::spec::{GenericResources, PortConfig, PublishedPort, Reservations};
 use shoal_protocol::value::NodeStatus;
 
-use crate::scheduler::{GenericUsage, beyond, conflict};
+use crate::scheduler::{GenericUsage, conflict, difference};
 
 /// Upper bound on the time for which a task waits for others to end, or for its service's record. After that it is
 /// rejected, so that another node can run it.
@@ -21,7 +21,7 @@ pub const QUIET_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Returns the time from the start of a wait to its next deadline. `error` is the task's error, which is empty until
 /// the first deadline.
-pub fn pause(error: &str) -> Duration {
+pub fn next_deadline(error: &str) -> Duration {
     if error.is_empty() { QUIET_WAIT_MAX } else { ADMISSION_WAIT_MAX }
 }
 
@@ -63,7 +63,7 @@ impl Claims {
 
     /// Returns what is claimed here and not in `other`.
     #[must_use]
-    pub fn beyond(&self, other: &Self) -> Self {
+    pub fn difference(&self, other: &Self) -> Self {
         let own = &self.reservations;
         let others = &other.reservations;
         let host_ports = self.host_ports.iter().filter(|port| !other.host_ports.contains(port)).copied().collect();
@@ -74,7 +74,7 @@ impl Claims {
                 ..Reservations::default()
             },
             host_ports,
-            generic: beyond(&self.generic, &other.generic),
+            generic: difference(&self.generic, &other.generic),
         }
     }
 }

@@ -10,8 +10,8 @@ use shoal_protocol::value::TaskReport;
 use shoal_protocol::{Now, ServiceId, TaskId, TaskState, Time};
 
 use super::admission::{self, ADMISSION_WAIT_MAX, Admission, Allocation, Capacity, Claims, QUIET_WAIT_MAX};
-use super::life::{self, Call, Container, Goal, Life};
-use super::{DriverCall, DriverReport, Found, FoundState, NodeIdentity, Wanted, plan};
+use super::lifecycle::{self, Call, Container, Goal, Lifecycle};
+use super::{Assignment, DriverCall, DriverReport, FoundContainer, FoundState, NodeIdentity, plan};
 
 /// An action that the agent requests from the daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,12 +28,12 @@ pub enum AgentAction {
 
 #[derive(Debug)]
 struct Entry {
-    life: Life,
-    wanted: Option<Wanted>,
+    life: Lifecycle,
+    wanted: Option<Assignment>,
     /// Resources that the task takes of the node. Kept when `wanted` is gone, as the container may still exist.
     claims: Claims,
     /// Container that was found at the start, until it is known whether the task is wanted.
-    found: Option<Found>,
+    found: Option<FoundContainer>,
     /// Last published report; `None` if there is none or it was withdrawn.
     published: Option<TaskReport>,
     waits_since: Option<Time>,
@@ -77,11 +77,11 @@ impl Agent {
 
     /// Restores the final reports that this node stored before its restart. The containers alone do not show when the
     /// tasks ended, or why some were never started.
-    pub fn recall(&mut self, ended: BTreeMap<TaskId, TaskReport>) {
+    pub fn restore_reports(&mut self, ended: BTreeMap<TaskId, TaskReport>) {
         self.ended = ended;
     }
 
-    fn entry(&self, task: TaskId, mut life: Life) -> Entry {
+    fn entry(&self, task: TaskId, mut life: Lifecycle) -> Entry {
         let ended = self.ended.get(&task).filter(|_| life.container != Container::Running).cloned();
         let has_final_report = ended.is_some();
         if let Some(report) = ended {
@@ -92,7 +92,7 @@ impl Agent {
 
     /// Replaces the list of wanted tasks. It has to contain every task that any slot places on this node, including
     /// history: a task that is missing is not wanted any more.
-    pub fn set_wanted(&mut self, mut wanted: BTreeMap<TaskId, Wanted>, now: Now) {
+    pub fn set_wanted(&mut self, mut wanted: BTreeMap<TaskId, Assignment>, now: Now) {
         for (task, entry) in &mut self.tasks {
             entry.set_wanted(wanted.remove(task), now);
             if entry.wanted.is_none() && entry.published.take().is_some() {
@@ -101,7 +101,7 @@ impl Agent {
             }
         }
         for (task, wanted) in wanted {
-            let mut entry = self.entry(task, Life::assigned(wanted.service, wanted.slot, now));
+            let mut entry = self.entry(task, Lifecycle::assigned(wanted.service, wanted.slot, now));
             entry.set_wanted(Some(wanted), now);
             self.tasks.insert(task, entry);
         }
@@ -115,7 +115,7 @@ impl Agent {
 
     /// Takes the containers that the driver listed. The first call, after the start, enables the agent; later calls
     /// only add containers of unknown tasks.
-    pub fn found(&mut self, found: Vec<Found>, now: Now) {
+    pub fn found(&mut self, found: Vec<FoundContainer>, now: Now) {
         for found in found {
             let known = self.tasks.get(&found.task);
             if self.listed && known.is_some() {
@@ -129,7 +129,7 @@ impl Agent {
                 FoundState::Created | FoundState::Exited { .. } => {}
             }
             let task = found.task;
-            let mut entry = self.entry(task, Life::adopted(&found, false, now));
+            let mut entry = self.entry(task, Lifecycle::adopted(&found, false, now));
             entry.found = Some(found);
             entry.set_wanted(wanted, now);
             self.tasks.insert(task, entry);
@@ -190,7 +190,7 @@ impl Agent {
             .values()
             .filter_map(|entry| {
                 let retry = (entry.life.attempts > 0 && entry.life.call.is_none()).then_some(entry.life.retry);
-                let wait = entry.waits_since.map(|since| since + admission::pause(&entry.life.status.error));
+                let wait = entry.waits_since.map(|since| since + admission::next_deadline(&entry.life.status.error));
                 retry.into_iter().chain(wait).min()
             })
             .min()
@@ -242,7 +242,7 @@ impl Agent {
             self.try_admit(task, now);
         }
         let Some(entry) = self.tasks.get_mut(&task) else { return };
-        let (life, call) = life::step(entry.life.clone(), goal, report, now);
+        let (life, call) = lifecycle::step(entry.life.clone(), goal, report, now);
         entry.life = life;
         let call = call.and_then(|call| entry.driver_call(task, call, &self.node, now));
         if entry.life.status.state > TaskState::Assigned || goal == Goal::Keep {
@@ -276,7 +276,7 @@ impl Agent {
             }
         };
         let Some(entry) = self.tasks.get_mut(&task) else { return };
-        let has_all = |wanted: &Wanted| wanted.annotations.is_ok() && wanted.attachments.is_ok();
+        let has_all = |wanted: &Assignment| wanted.annotations.is_ok() && wanted.attachments.is_ok();
         let has_all = entry.wanted.as_ref().is_some_and(has_all);
         match admission {
             Admission::Admit => {
@@ -321,7 +321,7 @@ impl Agent {
             let next = held.get(&(entry.life.status.service, entry.life.status.slot)).filter(|(id, _)| *id != task);
             let claims = match next {
                 Some((id, _)) if **id == requester => continue,
-                Some((_, next)) if next.is_admitted() => Cow::Owned(entry.claims.beyond(&next.claims)),
+                Some((_, next)) if next.is_admitted() => Cow::Owned(entry.claims.difference(&next.claims)),
                 Some(_) | None => Cow::Borrowed(&entry.claims),
             };
             allocations.push(Allocation { task: *task, claims, leaving });
@@ -331,7 +331,7 @@ impl Agent {
 }
 
 impl Entry {
-    fn new(life: Life) -> Self {
+    fn new(life: Lifecycle) -> Self {
         Self {
             life,
             wanted: None,
@@ -343,12 +343,12 @@ impl Entry {
         }
     }
 
-    fn set_wanted(&mut self, wanted: Option<Wanted>, now: Now) {
+    fn set_wanted(&mut self, wanted: Option<Assignment>, now: Now) {
         let before = std::mem::replace(&mut self.wanted, wanted);
         let Some(wanted) = &mut self.wanted else { return };
         // The service may be removed before its task has ended, so name and labels are kept.
         if wanted.annotations.is_err()
-            && let Some(Wanted { annotations: Ok(known), .. }) = before
+            && let Some(Assignment { annotations: Ok(known), .. }) = before
         {
             wanted.annotations = Ok(known);
         }
@@ -362,7 +362,7 @@ impl Entry {
             && self.life.container == Container::Ended
             && matches!(found.state, FoundState::Exited { .. })
         {
-            self.life = Life::adopted(&found, should_stop, now);
+            self.life = Lifecycle::adopted(&found, should_stop, now);
         }
     }
 
@@ -407,17 +407,17 @@ impl Entry {
             Call::Stop => {
                 let grace = template.map_or(plan::STOP_GRACE_UNKNOWN, |template| plan::stop_grace(template));
                 let in_network = (!self.life.status.networks.is_empty()).then_some(self.life.status.pid);
-                let farewell = self.wanted.as_ref().map(|wanted| plan::farewell(&wanted.ports, in_network, grace));
-                Some(DriverCall::Stop { task, grace, farewell: farewell.unwrap_or_default() })
+                let pre_stop = self.wanted.as_ref().map(|wanted| plan::pre_stop(&wanted.ports, in_network, grace));
+                Some(DriverCall::Stop { task, grace, pre_stop: pre_stop.unwrap_or_default() })
             }
             Call::Remove => Some(DriverCall::Remove(task)),
-            Call::GiveUp => Some(DriverCall::GiveUp(task)),
+            Call::CancelPull => Some(DriverCall::CancelPull(task)),
         }
     }
 }
 
 /// Returns the goal for a task.
-fn goal(wanted: Option<&Wanted>, synced: bool) -> Goal {
+fn goal(wanted: Option<&Assignment>, synced: bool) -> Goal {
     let Some(wanted) = wanted else {
         return if synced { Goal::Discard } else { Goal::Keep };
     };

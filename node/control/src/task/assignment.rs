@@ -47,7 +47,7 @@ pub struct ServiceAnnotations {
 
 /// A task that a slot places on this node.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Wanted {
+pub struct Assignment {
     /// ID of the task's service.
     pub service: ServiceId,
     /// Slot that the task belongs to.

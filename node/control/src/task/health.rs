@@ -119,7 +119,7 @@ impl Checks {
     }
 
     /// Records the result of a check that began at `began`. The caller reports a timeout as a failure.
-    pub fn take_result(&mut self, policy: &Policy, began: Time, succeeded: bool, now: Time) {
+    pub fn record_result(&mut self, policy: &Policy, began: Time, succeeded: bool, now: Time) {
         let forgiven = self.status == HealthStatus::Starting && began.since(self.started) < policy.start_period;
         if succeeded {
             self.failures = 0;
@@ -187,7 +187,7 @@ mod tests {
         let mut checks = Checks::new(&policy, Time(1000));
         assert_eq!(checks.due(), Time(1000), "the first one is due at once");
         for (now, succeeded) in [(1000, false), (2500, true)] {
-            checks.take_result(&policy, Time(now), succeeded, Time(now));
+            checks.record_result(&policy, Time(now), succeeded, Time(now));
             assert_eq!(checks.due(), Time(now + 1000));
         }
     }
@@ -236,7 +236,7 @@ mod tests {
             let mut checks = Checks::new(&policy, secs(100));
             assert_eq!(checks.due(), secs(first), "{name}");
             for (began, succeeded, status, due) in steps {
-                checks.take_result(&policy, secs(began), succeeded, secs(began + 1));
+                checks.record_result(&policy, secs(began), succeeded, secs(began + 1));
                 assert_eq!((checks.status(), checks.due()), (status, secs(due)), "{name}: at {began}");
             }
         }

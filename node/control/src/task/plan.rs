@@ -11,7 +11,7 @@ use shoal_protocol::spec::{
 };
 use shoal_protocol::{ObjectId, TaskId};
 
-use super::{ContainerPlan, Farewell, NodeIdentity, PlannedFile, Wanted};
+use super::{Assignment, ContainerPlan, NodeIdentity, PlannedFile, PreStop};
 
 /// Upper bound on the time for which a task's connections may end by themselves before its stop signal is sent.
 pub const DRAIN_MAX: Duration = Duration::from_secs(5);
@@ -54,19 +54,19 @@ pub fn stop_grace(template: &TaskTemplate) -> Duration {
 /// Returns the steps before the stop signal of a task while other tasks of its service serve. Open connections get time
 /// to finish, since many programs drop requests when they get the signal. That time is bounded, so that long-lived
 /// connections cannot delay an update. `in_network` is a process of the container if that is in a network.
-pub fn farewell(ports: &[PortConfig], in_network: Option<u32>, grace: Duration) -> Farewell {
+pub fn pre_stop(ports: &[PortConfig], in_network: Option<u32>, grace: Duration) -> PreStop {
     let has_connections =
         |port: &PortConfig| port.publish_mode == PublishMode::Ingress && port.protocol == Transport::Tcp;
     let drain =
         if in_network.is_some() || ports.iter().any(has_connections) { grace.min(DRAIN_MAX) } else { Duration::ZERO };
-    Farewell { notice: if in_network.is_some() { PRE_STOP_DELAY } else { Duration::ZERO }, drain, pid: in_network }
+    PreStop { delay: if in_network.is_some() { PRE_STOP_DELAY } else { Duration::ZERO }, drain, pid: in_network }
 }
 
 /// Resolves a task for the driver. Returns an error if a template cannot be filled in on this node, or if the service
 /// or the task's network addresses are not known.
 pub fn container_plan(
     task: TaskId,
-    wanted: &Wanted,
+    wanted: &Assignment,
     template: &TaskTemplate,
     node: &NodeIdentity,
 ) -> Result<ContainerPlan, String> {

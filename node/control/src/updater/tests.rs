@@ -29,8 +29,11 @@ const KEPT: Phase = Phase::Running { since: Time(5000), updated: false };
 #[test]
 fn batches_follow_the_update_policy() {
     use Phase::{Replacing, Settled};
-    let policy =
-        |parallelism, delay_secs| UpdateConfig { parallelism, delay: delay_secs * SEC, ..UpdateConfig::of_swarm() };
+    let policy = |parallelism, delay_secs| UpdateConfig {
+        parallelism,
+        delay: delay_secs * SEC,
+        ..UpdateConfig::swarm_default()
+    };
     for (name, policy, phases, now, want, wake) in [
         ("one at a time", policy(1, 0), vec![OLD, OLD, OLD], 6, vec![1], None),
         ("not while one is between two tasks", policy(1, 0), vec![Replacing, OLD], 6, vec![], None),
@@ -77,9 +80,9 @@ fn batches_follow_the_update_policy() {
 #[test]
 fn an_update_begins_ends_and_pauses() {
     use UpdateState::{Completed, Paused, Updating};
-    let default = UpdateConfig::of_swarm();
-    let half = UpdateConfig { max_failure_ratio: 0.5, ..UpdateConfig::of_swarm() };
-    let go_on = UpdateConfig { failure_action: FailureAction::Continue, ..UpdateConfig::of_swarm() };
+    let default = UpdateConfig::swarm_default();
+    let half = UpdateConfig { max_failure_ratio: 0.5, ..UpdateConfig::swarm_default() };
+    let go_on = UpdateConfig { failure_action: FailureAction::Continue, ..UpdateConfig::swarm_default() };
     let set = |state| Some(Some(state));
     for (name, policy, stored, phases, failures, now, want) in [
         ("nothing to do", &default, None, vec![KEPT], 0, 6, None),
@@ -132,7 +135,7 @@ fn an_update_begins_ends_and_pauses() {
 
 #[test]
 fn messages_match_swarm() {
-    let policy = UpdateConfig::of_swarm();
+    let policy = UpdateConfig::swarm_default();
     let stored = progress(2, UpdateState::Updating);
     let message = |phases: &[Phase], failed: bool, refusal| {
         let input = Input {
@@ -161,9 +164,9 @@ fn messages_match_swarm() {
 #[test]
 fn a_failed_update_is_rolled_back_with_the_rollback_policy() {
     use UpdateState::{Completed, Paused, RollbackCompleted, RollbackPaused, RollbackStarted, Updating};
-    let back = UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::of_swarm() };
-    let pause = UpdateConfig::of_swarm();
-    let go_on = UpdateConfig { failure_action: FailureAction::Continue, ..UpdateConfig::of_swarm() };
+    let back = UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::swarm_default() };
+    let pause = UpdateConfig::swarm_default();
+    let go_on = UpdateConfig { failure_action: FailureAction::Continue, ..UpdateConfig::swarm_default() };
     let failed = "update rolled back due to failure or early termination of task 0000000000000000000000009";
     let going_back = Some((RollbackStarted, failed, 1));
     let asked = "manually requested rollback";
@@ -239,7 +242,7 @@ fn an_update_that_finds_its_slots_between_two_tasks_has_a_status() {
     ] {
         let stored = before.map(|state| progress(1, state));
         let step = step(&Input {
-            policy: &UpdateConfig::of_swarm(),
+            policy: &UpdateConfig::swarm_default(),
             rolls_back: false,
             change,
             index: 2,

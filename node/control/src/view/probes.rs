@@ -33,8 +33,8 @@ impl View {
             peer.suspicion = Some(Suspicion::new(now));
         }
         self.set_health(node, Health::Suspect);
-        if !self.topology.are_all_watched() && self.topology.watches(self.me, node) && self.judges(now) {
-            self.actions.push_back(Action::TellManagers { node });
+        if !self.topology.are_all_watched() && self.topology.watches(self.me, node) && self.is_locally_healthy(now) {
+            self.actions.push_back(Action::ReportSilent { node });
         }
         if self.is_spoke { self.apply_reported_health(node, now) } else { self.start_probe_round(node, now) }
     }
@@ -42,7 +42,7 @@ impl View {
     /// Starts a round: probes a suspect on a fresh connection, and asks other live nodes, round-robin, to probe it too.
     /// An overloaded node waits instead: it would not trust the results, and probes would add to its load.
     fn start_probe_round(&mut self, node: NodeId, now: Time) {
-        if !self.judges(now) {
+        if !self.is_locally_healthy(now) {
             if let Some(suspicion) = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut()) {
                 suspicion.idle_until(now + IDLE_PAUSE);
             }
@@ -66,7 +66,7 @@ impl View {
         suspicion.begin_round(request, helpers, now);
         self.actions.push_back(Action::Probe { node, request });
         for via in suspicion.helpers() {
-            self.actions.push_back(Action::AskProbe { via, node, request });
+            self.actions.push_back(Action::IndirectProbe { via, node, request });
         }
     }
 
@@ -74,7 +74,7 @@ impl View {
         if self.is_spoke {
             return self.apply_reported_health(node, now);
         }
-        let may_declare = self.judges(now) && self.hears_majority();
+        let may_declare = self.is_locally_healthy(now) && self.reaches_majority();
         let is_mass_suspicion = self.is_mass_suspicion(now);
         let Some(suspicion) = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut()) else { return };
         if let Some(until) = suspicion.next_round_at {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use shoal_protocol::{NodeId, Time};
 
 use super::{Health, MASS_SUSPICION_WINDOW, Peer, STEADY_MIN, View};
-use crate::wiring::Wiring;
+use crate::topology::Topology;
 
 impl View {
     /// Returns a node's health. This node itself is always alive, and an unlisted node is unknown.
@@ -24,7 +24,7 @@ impl View {
     }
 
     /// Returns the members and their links.
-    pub fn wiring(&self) -> &Wiring {
+    pub fn topology(&self) -> &Topology {
         &self.topology
     }
 
@@ -45,7 +45,7 @@ impl View {
 
     /// Returns whether this node trusts its own observations: no recent tick was very late, and it is either not
     /// overloaded or its links are stable.
-    pub fn judges(&self, now: Time) -> bool {
+    pub fn is_locally_healthy(&self, now: Time) -> bool {
         self.ticks.are_on_time(now) && (!self.ticks.show_overload() || self.is_steady(now))
     }
 
@@ -57,7 +57,7 @@ impl View {
 
     /// Returns whether this node currently hears a majority of the voters. One that does not may be cut off: it
     /// declares no failures, although it may hold leases for a few more seconds.
-    pub fn hears_majority(&self) -> bool {
+    pub fn reaches_majority(&self) -> bool {
         let is_alive = |node: &&NodeId| **node == self.me || self.health(**node) == Health::Alive;
         self.voters.is_empty() || self.voters.iter().filter(is_alive).count() > self.voters.len() / 2
     }

@@ -10,7 +10,7 @@ use shoal_protocol::message::Absence;
 use shoal_protocol::{NodeId, Time};
 
 use super::{Action, Health, Peer, RESTART_MAX, ROUND_RATE_LIMIT, View};
-use crate::wiring::Wiring;
+use crate::topology::Topology;
 
 /// Time after which a spoke flags a suspect that its manager still reaches.
 const UNREACHED_MAX: Duration = Duration::from_secs(10);
@@ -37,7 +37,7 @@ impl View {
         }
     }
 
-    pub(super) fn on_members(&mut self, topology: Wiring, now: Time) {
+    pub(super) fn on_members(&mut self, topology: Topology, now: Time) {
         let before: Vec<_> = topology.members().map(|node| (node, self.health(node).absence())).collect();
         let me = self.me;
         let was_spoke = std::mem::replace(&mut self.is_spoke, topology.is_spoke(self.me));
@@ -46,7 +46,7 @@ impl View {
             self.reported = before.iter().filter_map(|(node, absence)| Some((*node, (*absence)?))).collect();
         }
         let linked: BTreeSet<NodeId> =
-            topology.members().filter(|node| *node != me && topology.are_near(me, *node)).collect();
+            topology.members().filter(|node| *node != me && topology.are_linked(me, *node)).collect();
         self.peers.retain(|node, _| linked.contains(node));
         self.recent_suspects.retain(|node, _| linked.contains(node));
         self.suspects.retain(|node| linked.contains(node));
@@ -85,7 +85,7 @@ impl View {
         if reported.is_gone() {
             return self.set_health(node, reported);
         }
-        let is_reached = reported == Health::Alive && self.hears_majority();
+        let is_reached = reported == Health::Alive && self.reaches_majority();
         if let Some(suspicion) = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut()) {
             suspicion.is_reached_by_others = is_reached && now.since(suspicion.since) >= UNREACHED_MAX;
         }

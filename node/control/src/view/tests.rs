@@ -111,7 +111,7 @@ fn drain(view: &mut View) -> Vec<Action> {
 fn tick(view: &mut View, from: u64, until: u64, silent: u128) {
     for now in (from..=until).step_by(100) {
         for node in (2..=4).filter(|&node| node != silent) {
-            view.handle_event(Event::Heard { node: id(node) }, Time(now));
+            view.handle_event(Event::FrameReceived { node: id(node) }, Time(now));
         }
         view.handle_event(Event::Tick, Time(now));
     }
@@ -136,7 +136,7 @@ fn a_node_of_another_version_is_judged_only_once_it_has_been_silent_for_long() {
         Action::Probe { node: _, request } => Some(request),
         _ => None,
     });
-    view.handle_event(Event::Probe { node, request: probe.unwrap(), alive: true }, Time(quiet + 200));
+    view.handle_event(Event::ProbeResult { node, request: probe.unwrap(), alive: true }, Time(quiet + 200));
     assert_eq!(view.health(node), Health::Incompatible, "an answer alone does not make it work with this node");
     view.handle_event(Event::Connected { node }, Time(quiet + 300));
     assert_eq!(view.health(node), Health::Alive);
@@ -151,8 +151,8 @@ fn a_broken_connection_is_probed_at_once_through_two_others() {
         [
             Action::Health { node: id(3), health: Health::Suspect },
             Action::Probe { node: id(3), request: 1 },
-            Action::AskProbe { via: id(2), node: id(3), request: 1 },
-            Action::AskProbe { via: id(4), node: id(3), request: 1 },
+            Action::IndirectProbe { via: id(2), node: id(3), request: 1 },
+            Action::IndirectProbe { via: id(4), node: id(3), request: 1 },
         ]
     );
 }
@@ -172,11 +172,14 @@ fn a_node_fails_only_if_no_probe_reaches_it() {
         view.handle_event(Event::Disconnected { node: id(3) }, Time(1050));
         for (by, alive) in [(2, two), (4, four)] {
             if let Some(alive) = alive {
-                view.handle_event(Event::Probed { by: id(by), node: id(3), request: 1, alive }, Time(1060));
+                view.handle_event(
+                    Event::IndirectProbeResult { by: id(by), node: id(3), request: 1, alive },
+                    Time(1060),
+                );
             }
         }
         if let Some(alive) = own {
-            view.handle_event(Event::Probe { node: id(3), request: 1, alive }, Time(1060));
+            view.handle_event(Event::ProbeResult { node: id(3), request: 1, alive }, Time(1060));
         }
         tick(&mut view, 1100, 1800, 3);
         assert_eq!(view.health(id(3)), want, "{name}");
@@ -187,18 +190,18 @@ fn a_node_fails_only_if_no_probe_reaches_it() {
 fn a_node_with_late_ticks_declares_no_failures() {
     let mut view = view(1000);
     tick(&mut view, 1100, 2000, 0);
-    assert!(view.judges(Time(2000)));
+    assert!(view.is_locally_healthy(Time(2000)));
     view.handle_event(Event::Disconnected { node: id(3) }, Time(2050));
     view.handle_event(Event::Tick, Time(2900));
-    assert!(!view.judges(Time(2900)));
+    assert!(!view.is_locally_healthy(Time(2900)));
     for by in [2, 4] {
-        view.handle_event(Event::Probed { by: id(by), node: id(3), request: 1, alive: false }, Time(2900));
+        view.handle_event(Event::IndirectProbeResult { by: id(by), node: id(3), request: 1, alive: false }, Time(2900));
     }
-    view.handle_event(Event::Probe { node: id(3), request: 1, alive: false }, Time(2900));
+    view.handle_event(Event::ProbeResult { node: id(3), request: 1, alive: false }, Time(2900));
     tick(&mut view, 3000, 3900, 3);
     assert_eq!(view.health(id(3)), Health::Suspect, "old answers do not count");
     tick(&mut view, 4000, 4000, 3);
-    assert!(view.judges(Time(4000)));
+    assert!(view.is_locally_healthy(Time(4000)));
     assert!(drain(&mut view).iter().any(|action| matches!(action, Action::Probe { request: 2, .. })));
 }
 
@@ -249,8 +252,8 @@ fn time_in_which_a_node_did_not_listen_is_not_silence() {
 #[test]
 fn a_node_that_announced_its_restart_gets_time() {
     let mut view = view(1000);
-    view.handle_event(Event::Farewell { node: id(3), restarting: true }, Time(1100));
-    view.handle_event(Event::Heard { node: id(3) }, Time(1110));
+    view.handle_event(Event::Departure { node: id(3), restarting: true }, Time(1100));
+    view.handle_event(Event::FrameReceived { node: id(3) }, Time(1110));
     view.handle_event(Event::Disconnected { node: id(3) }, Time(1150));
     tick(&mut view, 1200, 31_000, 3);
     assert_eq!(view.health(id(3)), Health::Restarting { until: Time(31_100) });
@@ -264,7 +267,7 @@ fn a_node_that_announced_its_restart_gets_time() {
 #[test]
 fn a_node_that_left_is_not_judged() {
     let mut view = view(1000);
-    view.handle_event(Event::Farewell { node: id(3), restarting: false }, Time(1100));
+    view.handle_event(Event::Departure { node: id(3), restarting: false }, Time(1100));
     view.handle_event(Event::Disconnected { node: id(3) }, Time(1150));
     tick(&mut view, 1200, 60_000, 3);
     assert_eq!(view.health(id(3)), Health::Left);
@@ -290,7 +293,7 @@ fn pings_keep_their_interval_when_a_node_becomes_idle() {
                 tick(&mut view, now.0, now.0, 0);
                 pinged.extend(drain(&mut view).contains(&Action::Ping { node: id(2) }).then_some(now));
             }
-            view.handle_event(Event::Stir, until);
+            view.handle_event(Event::Activity, until);
         }
         let longest = pinged.windows(2).map(|pair| pair[1].since(pair[0])).max().unwrap();
         assert!(longest <= PING_EVERY + TICK_EVERY / 2, "{stirred:?}: {pinged:?}");
@@ -333,10 +336,10 @@ fn only_watchers_can_report_silence_and_false_reports_count_once() {
         view.handle_event(Event::Silent { by, node: id(20) }, now);
         while let Some(action) = view.poll_action() {
             match action {
-                Action::Ping { node } => view.handle_event(Event::Heard { node }, now),
+                Action::Ping { node } => view.handle_event(Event::FrameReceived { node }, now),
                 Action::Probe { node, request } if node == id(20) => {
                     probed.push(now);
-                    view.handle_event(Event::Probe { node, request, alive: true }, now);
+                    view.handle_event(Event::ProbeResult { node, request, alive: true }, now);
                 }
                 _ => {}
             }
@@ -352,7 +355,7 @@ fn a_peer_that_is_never_silent_is_pinged_all_the_same() {
     view.handle_event(Event::Connected { node: id(20) }, Time(0));
     let mut pings = 0;
     for now in (100..=10_000).step_by(100) {
-        view.handle_event(Event::Heard { node: id(20) }, Time(now));
+        view.handle_event(Event::FrameReceived { node: id(20) }, Time(now));
         view.handle_event(Event::Tick, Time(now));
         while let Some(action) = view.poll_action() {
             pings += usize::from(matches!(action, Action::Ping { node } if node == id(20)));
@@ -371,7 +374,7 @@ fn both_ends_of_a_new_connection_ping_at_once_and_again_now_and_then() {
         if [100, 40_000].contains(&now) {
             view.handle_event(Event::Connected { node: id(1) }, Time(now));
         }
-        view.handle_event(Event::Heard { node: id(1) }, Time(now));
+        view.handle_event(Event::FrameReceived { node: id(1) }, Time(now));
         view.handle_event(Event::Tick, Time(now));
         while let Some(action) = view.poll_action() {
             pinged.extend(matches!(action, Action::Ping { .. }).then_some(now));
@@ -386,9 +389,9 @@ fn only_suspicions_that_prove_wrong_count_as_refuted() {
     assert_eq!(view.take_refuted(), 0, "nobody was suspected");
     view.handle_event(Event::Disconnected { node: id(3) }, Time(1050));
     assert_eq!(view.take_refuted(), 0);
-    view.handle_event(Event::Probe { node: id(3), request: 1, alive: true }, Time(1100));
+    view.handle_event(Event::ProbeResult { node: id(3), request: 1, alive: true }, Time(1100));
     assert_eq!((view.take_refuted(), view.take_refuted()), (1, 0));
-    view.handle_event(Event::Farewell { node: id(2), restarting: true }, Time(1200));
+    view.handle_event(Event::Departure { node: id(2), restarting: true }, Time(1200));
     view.handle_event(Event::Connected { node: id(2) }, Time(5000));
     assert_eq!(view.take_refuted(), 0, "it said that it would be back");
 }
@@ -405,7 +408,7 @@ fn many_slightly_late_ticks_are_an_overload() {
             view.handle_event(Event::Disconnected { node: id(2) }, Time(now));
             view.handle_event(Event::Tick, Time(now));
         }
-        view.judges(Time(now))
+        view.is_locally_healthy(Time(now))
     };
     assert!(ticks(110, 10_000), "less than a tenth of the time");
     assert!(!ticks(140, 20_000), "40 ms each time");
@@ -421,14 +424,16 @@ fn verdict_of_a_busy_node(is_heard: impl Fn(u128, u64) -> bool) -> Option<u64> {
     (2..=5).for_each(|node| view.handle_event(Event::Connected { node: id(node) }, Time(0)));
     (140..60_000).step_by(140).find_map(|now| {
         for node in (2..=5).filter(|node| now < 20_000 || (*node != 2 && is_heard(*node, now))) {
-            view.handle_event(Event::Heard { node: id(node) }, Time(now));
+            view.handle_event(Event::FrameReceived { node: id(node) }, Time(now));
         }
         view.handle_event(Event::Tick, Time(now));
         for action in drain(&mut view) {
             let answer = match action {
-                Action::Probe { node, request } => Event::Probe { node, request, alive: false },
-                Action::AskProbe { via, node, request } => Event::Probed { by: via, node, request, alive: false },
-                Action::Ping { .. } | Action::TellManagers { .. } | Action::Health { .. } => continue,
+                Action::Probe { node, request } => Event::ProbeResult { node, request, alive: false },
+                Action::IndirectProbe { via, node, request } => {
+                    Event::IndirectProbeResult { by: via, node, request, alive: false }
+                }
+                Action::Ping { .. } | Action::ReportSilent { .. } | Action::Health { .. } => continue,
             };
             view.handle_event(answer, Time(now));
         }
@@ -456,7 +461,7 @@ fn probes_cost_little_however_many_nodes_are_suspect() {
     let mut probed = 0;
     for now in (100..=60_000).step_by(100) {
         for node in 91..=200 {
-            view.handle_event(Event::Heard { node: id(node) }, Time(now));
+            view.handle_event(Event::FrameReceived { node: id(node) }, Time(now));
         }
         view.handle_event(Event::Tick, Time(now));
         // Nobody has time to answer.

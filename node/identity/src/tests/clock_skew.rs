@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal_control::core;
-use shoal_control::renewal::{Renewal, Source, Validity, is_useful};
+use shoal_control::renewal::{Renewal, Source, Validity, may_replace};
 use shoal_protocol::value::ClusterObject;
 use shoal_protocol::{NodeId, Now, Time};
 
@@ -80,7 +80,7 @@ impl Node {
             former_roots: self.cluster.former_roots.clone(),
             listed: listed.clone(),
         };
-        Trust::with(&self.membership, &document).unwrap()
+        Trust::from_state(&self.membership, &document).unwrap()
     }
 }
 
@@ -161,7 +161,7 @@ impl World {
         let signs = node.role == Role::Manager && node.managers_key().is_some();
         let Some(source) = node.renewal.poll(&ids, signs, now) else { return false };
         let issuer = match source {
-            Source::Itself => at,
+            Source::Local => at,
             Source::Manager(id) => self.nodes.iter().position(|node| node.key.node_id() == id).unwrap(),
         };
         let issuer = &self.nodes[issuer];
@@ -170,7 +170,7 @@ impl World {
         let expires = |membership: &Membership| membership.verify(&node.key.public_key()).unwrap().expires;
         let useful = issued.filter(|issued| {
             issued.granted.key_generation == node.cluster.key_generation
-                && is_useful(expires(issued), node.expires(), now.wall)
+                && may_replace(expires(issued), node.expires(), now.wall)
         });
         match useful {
             Some(membership) => {
@@ -195,7 +195,7 @@ impl World {
             |(at, node): (usize, &Node)| (node.key.node_id(), reached.contains(&at).then(|| node.key.public_key()));
         let owners = managers.map(owner).collect();
         let node = &mut self.nodes[by];
-        node.cluster = next_edition(&node.cluster, Some(&key), &owners, node.now(self.secs).wall).unwrap();
+        node.cluster = rotate_keys(&node.cluster, Some(&key), &owners, node.now(self.secs).wall).unwrap();
     }
 
     /// Draws a wrong clock: an hour to 30 years ahead or behind.

@@ -17,11 +17,11 @@ const CHUNKS_MAX: usize = 8;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A tar archive as a stream of chunks.
-pub type Files = BoxStream<'static, io::Result<Bytes>>;
+pub type TarStream = BoxStream<'static, io::Result<Bytes>>;
 
 /// Runs `write` on a blocking thread and returns its output as a stream. `write` gets an error once the stream was
 /// dropped.
-pub fn stream_from_writer(write: impl FnOnce(&mut (dyn Write + Send)) -> io::Result<()> + Send + 'static) -> Files {
+pub fn stream_from_writer(write: impl FnOnce(&mut (dyn Write + Send)) -> io::Result<()> + Send + 'static) -> TarStream {
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     tokio::task::spawn_blocking(move || {
         let mut out = io::BufWriter::with_capacity(CHUNK_BYTES, ChannelWriter(sender.clone()));
@@ -34,9 +34,9 @@ pub fn stream_from_writer(write: impl FnOnce(&mut (dyn Write + Send)) -> io::Res
 }
 
 /// Returns a reader for another thread, which fails if nothing arrives for [`IDLE_TIMEOUT`].
-pub fn blocking_reader(files: Files) -> impl Read + Send + use<> {
+pub fn blocking_reader(files: TarStream) -> impl Read + Send + use<> {
     let runtime = tokio::runtime::Handle::current();
-    let next = |mut files: Files| async move {
+    let next = |mut files: TarStream| async move {
         match tokio::time::timeout(IDLE_TIMEOUT, files.next()).await {
             Ok(chunk) => chunk.map(|chunk| (chunk, files)),
             Err(_) => Some((Err(io::ErrorKind::TimedOut.into()), files)),

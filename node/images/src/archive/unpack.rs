@@ -70,11 +70,11 @@ enum ArchiveKind {
 #[derive(Debug, Default)]
 pub struct Destination {
     /// The directory that gets the entries.
-    pub below: Vec<u8>,
+    pub directory: Vec<u8>,
     /// The owner of all entries; `None` leaves that to the archive.
     pub owner: Option<(Uid, Gid)>,
     /// True to refuse replacing a directory with a non-directory, or the reverse.
-    pub keeps_kinds: bool,
+    pub no_overwrite_dir_non_dir: bool,
 }
 
 impl ArchiveKind {
@@ -218,7 +218,7 @@ impl Unpacker {
         if names.is_empty() {
             return Ok(names);
         }
-        Ok([components(&self.destination.below, self.archive_kind)?, names].concat())
+        Ok([components(&self.destination.directory, self.archive_kind)?, names].concat())
     }
 
     fn owner<R>(&self, entry: &Entry<'_, R>) -> Result<(Uid, Gid), ImageError> {
@@ -246,7 +246,7 @@ impl Unpacker {
         if self.archive_kind == ArchiveKind::Layer && whiteout::unpack(&parent, name).map_err(failed)? {
             return Ok(());
         }
-        if self.destination.keeps_kinds {
+        if self.destination.no_overwrite_dir_non_dir {
             check_kind(&parent, name, is_directory, &display_path)?;
         }
         if is_directory {

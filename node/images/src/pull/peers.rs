@@ -14,7 +14,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use shoal_control::quota::Limits;
-use shoal_network::room::Room;
+use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::NodeId;
 use shoal_protocol::image::is_digest;
 use tokio::sync::{mpsc, watch};
@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::progress::{LayerStage, Progress};
 use crate::archive::compression::decompress;
-use crate::archive::stream::{Files, stream_from_writer};
+use crate::archive::stream::{TarStream, stream_from_writer};
 use crate::archive::tar_split::HashingWriter;
 use crate::archive::unpack::LAYER_BYTES_MAX;
 use crate::registry::Descriptor;
@@ -31,7 +31,7 @@ use crate::store::ImageStore;
 use crate::temp_file::TempFile;
 
 /// Upper bound on the layers that this node sends at once, to all nodes and to one. Further requests are refused.
-const UPLOAD_LIMITS: Limits = Limits { total: 12, each: 4, own: 0 };
+const UPLOAD_LIMITS: Limits = Limits { total: 12, per_source: 4, local_reserve: 0 };
 
 /// How long a peer's request waits for this node's own pull to start.
 const PULL_START_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,12 +45,12 @@ const CHUNK_BYTES: u64 = 256 << 10;
 
 /// The other nodes of the cluster, from which a pull takes layers before it asks the registry.
 #[async_trait]
-pub trait Neighbours: Send + Sync {
+pub trait LayerPeers: Send + Sync {
     /// Returns the nodes to ask for the layers of an image, the best one first.
-    async fn to_ask(&self, image: &str) -> Vec<NodeId>;
+    async fn peers_for(&self, image: &str) -> Vec<NodeId>;
 
     /// Asks a node for a layer; `None` if it does not send it.
-    async fn layer(&self, node: NodeId, diff_id: &str) -> Option<Files>;
+    async fn layer(&self, node: NodeId, diff_id: &str) -> Option<TarStream>;
 }
 
 /// How much of a layer has arrived.
@@ -64,10 +64,10 @@ struct Transfer {
 /// The exchange of layers with other nodes.
 pub struct PeerExchange {
     images: Arc<ImageStore>,
-    peers: OnceLock<Arc<dyn Neighbours>>,
+    peers: OnceLock<Arc<dyn LayerPeers>>,
     /// The layers that pulls are about to receive, by the digest of their content.
     transfers: watch::Sender<BTreeMap<String, watch::Sender<Transfer>>>,
-    uploads: Room<NodeId>,
+    uploads: FairSemaphore<NodeId>,
 }
 
 /// A layer that a pull is downloading. Peers can request it until this is dropped.
@@ -155,11 +155,16 @@ impl Drop for PendingLayer<'_> {
 
 impl PeerExchange {
     pub(super) fn new(images: Arc<ImageStore>) -> Self {
-        Self { images, peers: OnceLock::new(), transfers: watch::Sender::default(), uploads: Room::new(UPLOAD_LIMITS) }
+        Self {
+            images,
+            peers: OnceLock::new(),
+            transfers: watch::Sender::default(),
+            uploads: FairSemaphore::new(UPLOAD_LIMITS),
+        }
     }
 
     /// Enables the exchange with peers. Only the first call has an effect.
-    pub fn set_peers(&self, peers: Arc<dyn Neighbours>) {
+    pub fn set_peers(&self, peers: Arc<dyn LayerPeers>) {
         let _ = self.peers.set(peers);
     }
 
@@ -175,16 +180,16 @@ impl PeerExchange {
     }
 
     /// Returns the nodes to ask for the layers of an image.
-    pub(super) async fn to_ask(&self, image: &str) -> Vec<NodeId> {
+    pub(super) async fn peers_for(&self, image: &str) -> Vec<NodeId> {
         let Some(peers) = self.peers.get() else { return Vec::new() };
-        peers.to_ask(image).await
+        peers.peers_for(image).await
     }
 
     /// Returns a layer for another node; `None` if this one neither has it nor is about to, or shares nothing.
-    pub async fn send(&self, diff_id: &str, to: NodeId) -> Option<Files> {
+    pub async fn send(&self, diff_id: &str, to: NodeId) -> Option<TarStream> {
         self.peers.get().filter(|_| is_digest(diff_id))?;
         let mut transfers = self.transfers.subscribe();
-        let permit = self.uploads.try_take(to)?;
+        let permit = self.uploads.try_acquire(to)?;
         let find = async {
             loop {
                 let arriving = transfers.borrow_and_update().get(diff_id).map(watch::Sender::subscribe);
@@ -206,7 +211,7 @@ impl PeerExchange {
         Some(stream::poll_fn(move |context| receiver.poll_recv(context)).boxed())
     }
 
-    fn stored(&self, diff_id: &str) -> Option<Files> {
+    fn stored(&self, diff_id: &str) -> Option<TarStream> {
         let pin = self.images.pin_exportable(diff_id)?;
         let images = self.images.clone();
         let diff_id = diff_id.to_owned();
@@ -220,7 +225,7 @@ impl PeerExchange {
 }
 
 /// Streams a layer as it arrives. Fails if its pull ends, or restarts the download.
-fn follow(transfer: watch::Receiver<Transfer>) -> Files {
+fn follow(transfer: watch::Receiver<Transfer>) -> TarStream {
     let next = async |(mut transfer, previous, offset): (watch::Receiver<Transfer>, Option<Arc<TempFile>>, u64)| {
         let has_more = |transfer: &Transfer| transfer.bytes > offset || transfer.is_complete;
         let Transfer { file, bytes, .. } = transfer.wait_for(has_more).await.map_err(io::Error::other)?.clone();

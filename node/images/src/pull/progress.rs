@@ -15,7 +15,7 @@ pub struct PullState {
 
 impl PullState {
     /// Returns the bytes that have arrived, and those of all layers that the node lacked.
-    pub fn arrived(&self) -> (u64, u64) {
+    pub fn progress(&self) -> (u64, u64) {
         sum_progress(self.layers.iter().map(|layer| match layer.stage {
             LayerStage::Present => (0, 0),
             LayerStage::Waiting => (0, layer.bytes),

@@ -6,7 +6,7 @@ use std::fs;
 use futures::{StreamExt, TryStreamExt};
 
 use super::*;
-use crate::archive::stream::Files;
+use crate::archive::stream::TarStream;
 use crate::manifest::platform_architecture;
 use crate::registry::testing::{FakeRegistry, Reply, digest, fast_retries, ok};
 
@@ -222,7 +222,7 @@ async fn pulls_of_images_that_share_a_layer_receive_it_once() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_registry_that_stalls_is_in_no_others_way() {
+async fn a_stalled_registry_does_not_block_others() {
     let day = std::time::Duration::from_secs(86_400);
     let paths: Vec<String> = (0..=PULL_LIMITS.total).map(|tag| format!("/v2/a/b/manifests/{tag}")).collect();
     let stalled =
@@ -232,7 +232,7 @@ async fn a_registry_that_stalls_is_in_no_others_way() {
     let names: Vec<String> = (0..=PULL_LIMITS.total).map(|tag| format!("{}/a/b:{tag}", stalled.host)).collect();
     let waiting = futures::future::join_all(names.iter().map(|name| fixture.puller.pull(name, None)));
     let requests = async {
-        while stalled.requests.lock().len() < PULL_LIMITS.each {
+        while stalled.requests.lock().len() < PULL_LIMITS.per_source {
             tokio::task::yield_now().await;
         }
         fixture.puller.pull(&good.image(), None).await
@@ -241,7 +241,7 @@ async fn a_registry_that_stalls_is_in_no_others_way() {
         pulled = requests => pulled.unwrap(),
         _ = waiting => panic!("the registry that stalls has answered"),
     }
-    assert_eq!(stalled.requests.lock().len(), PULL_LIMITS.each);
+    assert_eq!(stalled.requests.lock().len(), PULL_LIMITS.per_source);
 }
 
 #[tokio::test]
@@ -289,12 +289,12 @@ async fn a_pull_is_cancelled_with_its_last_caller() {
 struct FakePeers([Vec<u8>; 2]);
 
 #[async_trait::async_trait]
-impl Neighbours for FakePeers {
-    async fn to_ask(&self, _: &str) -> Vec<NodeId> {
+impl LayerPeers for FakePeers {
+    async fn peers_for(&self, _: &str) -> Vec<NodeId> {
         vec![NodeId(1), NodeId(2)]
     }
 
-    async fn layer(&self, node: NodeId, _: &str) -> Option<Files> {
+    async fn layer(&self, node: NodeId, _: &str) -> Option<TarStream> {
         let bytes = Some(self.0[node.0 as usize - 1].clone()).filter(|bytes| !bytes.is_empty())?;
         Some(futures::stream::iter([Ok(bytes.into())]).boxed())
     }
@@ -314,20 +314,20 @@ async fn the_registry_sends_a_layer_only_if_no_node_sends_the_right_one() {
     ] {
         let fake = serve(&[("1", &image(&[&right], "V=1"))], Vec::new()).await;
         let fixture = Fixture::new();
-        fixture.puller.sharing().set_peers(Arc::new(FakePeers(sent)));
+        fixture.puller.peer_exchange().set_peers(Arc::new(FakePeers(sent)));
         fixture.puller.pull(&fake.image(), None).await.unwrap();
         assert_eq!(count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&right))), want);
         let passed_on: Vec<Bytes> =
-            fixture.puller.sharing().send(&digest(&right), NodeId(9)).await.unwrap().try_collect().await.unwrap();
+            fixture.puller.peer_exchange().send(&digest(&right), NodeId(9)).await.unwrap().try_collect().await.unwrap();
         assert_eq!(zstd::decode_all(&*passed_on.concat()).unwrap(), right);
     }
 }
 
 #[tokio::test]
-async fn a_node_that_takes_many_layers_leaves_room_for_another() {
+async fn layer_uploads_are_limited_for_each_peer() {
     let fixture = Fixture::new();
     let wanted = digest(b"a layer that is about to arrive");
-    let sharing = fixture.puller.sharing();
+    let sharing = fixture.puller.peer_exchange();
     sharing.set_peers(Arc::new(FakePeers(Default::default())));
     // A request that has a permit waits for the layer, and one without is answered at once.
     let mut waiting = Vec::new();

@@ -13,9 +13,9 @@ const HTTP_PORT: u16 = 80;
 /// A registry whose identity is not verified, as `HOST` or `HOST:PORT` in the way that references name it. Source:
 /// Docker, `dockerd --insecure-registry`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Insecure(String);
+pub struct InsecureRegistry(String);
 
-impl FromStr for Insecure {
+impl FromStr for InsecureRegistry {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -46,9 +46,9 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     /// Returns the address of a registry.
-    pub(super) fn for_registry(registry: &str, insecure: &[Insecure]) -> Self {
+    pub(super) fn for_registry(registry: &str, insecure: &[InsecureRegistry]) -> Self {
         let (host, port) = split(registry);
-        let is_listed = insecure.iter().any(|Insecure(listed)| registry.eq_ignore_ascii_case(listed));
+        let is_listed = insecure.iter().any(|InsecureRegistry(listed)| registry.eq_ignore_ascii_case(listed));
         let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
         Self { host, port, is_insecure: is_listed || is_loopback }
     }
@@ -129,7 +129,8 @@ mod tests {
     /// Guards against CVE-2026-92543: more registries than named need no certificate.
     #[test]
     fn only_listed_and_local_registries_are_insecure() {
-        let listed: Vec<Insecure> = ["a.example", "b.example:5000"].iter().map(|text| text.parse().unwrap()).collect();
+        let listed: Vec<InsecureRegistry> =
+            ["a.example", "b.example:5000"].iter().map(|text| text.parse().unwrap()).collect();
         for (registry, want) in [
             ("a.example", true),
             ("A.example", true),
@@ -147,9 +148,9 @@ mod tests {
             assert_eq!(Endpoint::for_registry(registry, &listed).is_insecure, want, "{registry}");
         }
         for text in ["http://a", "a/b", "10.0.0.0/8", "", "a:b", "a b"] {
-            assert!(text.parse::<Insecure>().is_err(), "{text}");
+            assert!(text.parse::<InsecureRegistry>().is_err(), "{text}");
         }
-        assert!("registry".parse::<Insecure>().is_ok() && "registry:5000".parse::<Insecure>().is_ok());
+        assert!("registry".parse::<InsecureRegistry>().is_ok() && "registry:5000".parse::<InsecureRegistry>().is_ok());
     }
 
     #[test]

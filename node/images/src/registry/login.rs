@@ -4,13 +4,13 @@ use std::io;
 
 use shoal_protocol::registry_auth::RegistryAuth;
 
-use super::{Insecure, RESOLVE_TIMEOUT, Registries, RegistryError};
+use super::{InsecureRegistry, RESOLVE_TIMEOUT, Registries, RegistryError};
 
 impl Registries {
     /// Asks a registry whether it accepts a user's credentials. One without authentication accepts any.
     pub async fn log_in(&self, auth: &RegistryAuth) -> Result<(), RegistryError> {
         let registry = auth.registry();
-        if registry.parse::<Insecure>().is_err() {
+        if registry.parse::<InsecureRegistry>().is_err() {
             return Err(RegistryError::Name(format!("'{registry}' is not HOST[:PORT]")));
         }
         if auth.is_empty() {

@@ -14,7 +14,7 @@ use hyper::{Method, Request, StatusCode};
 use super::client::Response;
 use super::retry::Retries;
 use super::{Descriptor, RegistryError, Repository};
-use crate::archive::stream::Files;
+use crate::archive::stream::TarStream;
 
 /// Timeout for uploading one blob.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -36,7 +36,7 @@ impl Repository<'_> {
     }
 
     /// Uploads a blob, and retries after transient errors. `content` returns it from its start each time.
-    pub async fn put_blob(&mut self, blob: &Descriptor, content: impl Fn() -> Files) -> Result<(), RegistryError> {
+    pub async fn put_blob(&mut self, blob: &Descriptor, content: impl Fn() -> TarStream) -> Result<(), RegistryError> {
         let mut retries = Retries::new(self.registries.layer);
         while let Err(error) = self.upload(blob, content()).await {
             retries.back_off(error).await?;
@@ -44,7 +44,7 @@ impl Repository<'_> {
         Ok(())
     }
 
-    async fn upload(&mut self, blob: &Descriptor, content: Files) -> Result<(), RegistryError> {
+    async fn upload(&mut self, blob: &Descriptor, content: TarStream) -> Result<(), RegistryError> {
         let path = format!("/v2/{}/blobs/uploads/", self.name);
         let session = self.send_push_request(Method::POST, &path, None).await?;
         let Some(location) = session.header(LOCATION).filter(|_| session.status == StatusCode::ACCEPTED) else {

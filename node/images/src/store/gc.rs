@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_control::images::{Reason, Room, Rules, Usage, mark_needed, superfluous};
+use shoal_control::images::{DiskSpace, GcPolicy, Reason, Usage, mark_needed, next_to_remove};
 use shoal_protocol::WallTime;
 
 use super::{ChangeGuard, ContainerUsage, ImageStore, UnusedLayers};
@@ -19,11 +19,11 @@ pub struct CollectedImage {
 impl ImageStore {
     /// Records which images are needed, and removes the next one that is not; `None` if all stay. `wanted` are
     /// references of images that are needed besides those of the containers.
-    pub fn remove_idle(
+    pub fn remove_unused(
         &self,
         wanted: &BTreeSet<String>,
         in_use: &ContainerUsage,
-        rules: &Rules,
+        rules: &GcPolicy,
         now: WallTime,
         change_lock: &ChangeGuard,
     ) -> Result<Option<CollectedImage>, ImageError> {
@@ -33,7 +33,7 @@ impl ImageStore {
         let usage = |(id, record): (&String, &super::Record)| (id.clone(), record.usage.clone());
         let mut images: BTreeMap<String, Usage> = index.images.iter().map(usage).collect();
         mark_needed(&mut images, &needed, now);
-        let next = superfluous(&images, self.disk_space(), rules, now);
+        let next = next_to_remove(&images, self.disk_space(), rules, now);
         let mut is_changed = false;
         for (id, record) in &mut index.images {
             let updated = images.remove(id).unwrap_or_default();
@@ -62,8 +62,8 @@ impl ImageStore {
     }
 
     /// Returns the free and total disk space. If that is unknown, reports enough.
-    pub fn disk_space(&self) -> Room {
+    pub fn disk_space(&self) -> DiskSpace {
         let total = rustix::fs::statvfs(&self.layers).map_or(0, |space| space.f_blocks.saturating_mul(space.f_frsize));
-        Room { free: self.free_bytes(), total }
+        DiskSpace { free: self.free_bytes(), total }
     }
 }

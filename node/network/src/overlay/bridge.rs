@@ -26,14 +26,14 @@ use tokio::task::JoinHandle;
 use super::nftables;
 use super::router::{PORT_PREFIX, Router, blocks, set_up_link};
 use crate::kernel::{self, delete_link, link_index, namespace_id, nft, veth_peer};
-use crate::rule_changes::RuleChanges;
+use crate::netlink_monitor::NetlinkMonitor;
 
 /// The prefix of all names that [`name`] returns.
-pub const NAMES_BEGIN: &str = "shn";
+pub const NAME_PREFIX: &str = "shn";
 
 /// Returns the name of the bridge for a network. Nodes that use the same engine share the bridge.
 pub fn name(network: ObjectId, subnet: Subnet) -> String {
-    format!("{NAMES_BEGIN}{}", &kernel::digest(&format!("{network} {subnet}"))[..10])
+    format!("{NAME_PREFIX}{}", &kernel::digest(&format!("{network} {subnet}"))[..10])
 }
 
 /// Returns the names of the veth pair between a node's router and a bridge: the router's end, then the host's.
@@ -50,7 +50,7 @@ pub(super) struct HostNamespace {
     /// Runtime whose threads are in the machine's own network namespace.
     pub(super) runtime: runtime::Handle,
     rules: String,
-    pub(super) changes: RuleChanges,
+    pub(super) changes: NetlinkMonitor,
 }
 
 impl Drop for HostNamespace {
@@ -74,7 +74,7 @@ impl HostNamespace {
         let opened = runtime.spawn(async {
             let namespace = File::open("/proc/thread-self/ns/net")?;
             let (connection, handle, _) = rtnetlink::new_connection()?;
-            Ok::<_, io::Error>((namespace, handle, tokio::spawn(connection), RuleChanges::of_packet_rules()))
+            Ok::<_, io::Error>((namespace, handle, tokio::spawn(connection), NetlinkMonitor::nftables()))
         });
         let (namespace, handle, connection, changes) = opened.await.map_err(io::Error::other)??;
         Ok(Self { namespace, handle, connection, runtime, rules: String::new(), changes })
@@ -228,10 +228,11 @@ fn ndp_proxies(
     for (id, network) in &plan.networks {
         let Some(ipv6) = network.ipv6 else { continue };
         let Some(index) = ports.get(&veth_names(node, &name(*id, network.subnet)).0) else { continue };
-        let here = network.here.keys(); // also those that are not among the tasks yet
+        let here = network.local_containers.keys(); // also those that are not among the tasks yet
         let addresses = network.services.keys().chain(network.tasks.keys()).chain(here).chain(&plan.gone);
         let is_elsewhere = |address: &&Ipv4Addr| {
-            network.subnet.holds(**address) && (!network.here.contains_key(address) || connected.contains(address))
+            network.subnet.contains(**address)
+                && (!network.local_containers.contains_key(address) || connected.contains(address))
         };
         proxies.extend(addresses.filter(is_elsewhere).map(|address| (*index, ipv6.ipv6_of(*address).into())));
     }
@@ -273,7 +274,7 @@ mod tests {
         let subnet = "10.0.1.0/24".parse().unwrap();
         let network = |ipv6: Option<&str>| PlannedNetwork {
             ipv6: ipv6.map(|subnet| subnet.parse().unwrap()),
-            here: BTreeMap::from([(address(2), TaskId(1))]),
+            local_containers: BTreeMap::from([(address(2), TaskId(1))]),
             services: BTreeMap::from([(address(254), BTreeSet::new())]),
             tasks: BTreeMap::from([(address(9), String::new())]),
             ..PlannedNetwork::new(String::new(), subnet, address(1))

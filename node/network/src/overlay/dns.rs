@@ -101,7 +101,7 @@ impl Drop for DnsServerHandle {
 
 /// Starts a DNS forwarder in the network namespace of a process, for a container outside the cluster's networks. It
 /// sends all queries to the host's servers, from the calling runtime.
-pub async fn answer_outsider(pid: u32) -> io::Result<DnsServerHandle> {
+pub async fn start_dns_forwarder(pid: u32) -> io::Result<DnsServerHandle> {
     let sockets = Sockets::open_in_container(&namespace::of_process(pid)?).await?;
     let (_, no_plan) = watch::channel(Arc::default());
     DnsServers::new(no_plan, Handle::current()).serve(sockets, RESOLVER, Client::Unattached)
@@ -115,8 +115,9 @@ impl DnsServers {
     /// Stops the servers in namespaces of containers that are gone. A namespace ends only when its last socket is
     /// closed.
     pub(super) fn apply(&mut self, plan: &Plan) {
-        self.containers
-            .retain(|task, _| plan.networks.values().any(|network| network.here.values().any(|here| here == task)));
+        self.containers.retain(|task, _| {
+            plan.networks.values().any(|network| network.local_containers.values().any(|here| here == task))
+        });
         self.gateways.retain(|gateway, _| plan.networks.values().any(|network| network.gateway == *gateway));
     }
 
@@ -143,7 +144,7 @@ impl DnsServers {
 
     /// Starts a server whose sockets are in a container's network namespace.
     pub(super) async fn start_in_container(&mut self, task: TaskId, namespace: &File) -> io::Result<()> {
-        let takes_port = self.plans.borrow().goes_back;
+        let takes_port = self.plans.borrow().may_downgrade;
         let bind_directly = || namespace::run_in(namespace, || Sockets::open(RESOLVER, PORT));
         let sockets = match takes_port.then(bind_directly) {
             Some(Ok(sockets)) => sockets,
@@ -226,7 +227,7 @@ impl Server {
             (Client::BySource, IpAddr::V4(from)) => Some(plan.container(from)?),
             (Client::BySource, IpAddr::V6(_)) => return None,
         };
-        if task.is_some_and(|task| !plan.has(task)) {
+        if task.is_some_and(|task| !plan.is_attached(task)) {
             return None;
         }
         let message =
@@ -252,10 +253,10 @@ fn resolve_locally(question: &Message, plan: &Plan, client: TaskId) -> Option<Me
     let query = question.queries.first().filter(|query| query.query_class == DNSClass::IN)?;
     let mut records = Vec::new();
     if query.query_type == RecordType::PTR {
-        let name = plan.name_of(client, query.name.parse_arpa_name().ok()?.addr())??;
+        let name = plan.reverse_lookup(client, query.name.parse_arpa_name().ok()?.addr())??;
         records.push(RData::PTR(PTR(Name::from_ascii(format!("{name}.")).ok()?)));
     } else {
-        let Lookup::Addresses(mut addresses) = plan.look_up(client, &query.name.to_ascii()) else { return None };
+        let Lookup::Addresses(mut addresses) = plan.resolve(client, &query.name.to_ascii()) else { return None };
         addresses.shuffle(&mut rand::rng());
         match query.query_type {
             RecordType::A => records.extend(addresses.into_iter().map(|address| RData::A(A(address)))),
@@ -323,7 +324,7 @@ mod tests {
         let gateway = Ipv4Addr::new(10, 0, 1, 1);
         let network = PlannedNetwork {
             ipv6: ipv6.map(|subnet| subnet.parse().unwrap()),
-            here: BTreeMap::from([(address, CLIENT)]),
+            local_containers: BTreeMap::from([(address, CLIENT)]),
             names: BTreeMap::from([("web".to_owned(), BTreeSet::from([address]))]),
             tasks: BTreeMap::from([(address, "web.1".to_owned())]),
             ..PlannedNetwork::new("skynet".to_owned(), "10.0.1.0/24".parse().unwrap(), gateway)

@@ -20,11 +20,11 @@ pub(super) const EGRESS_MARK: u32 = 1;
 
 /// A container's NAT mapping for traffic to and from the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WayOut {
+pub struct Egress {
     /// Name of the node's bridge.
     pub bridge: String,
     /// Address of the machine on the bridge.
-    pub machine: Ipv4Addr,
+    pub gateway: Ipv4Addr,
     /// Address of the container on the bridge.
     pub outside: Ipv4Addr,
     /// Address of the container in the network that has its default route.

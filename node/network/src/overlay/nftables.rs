@@ -20,7 +20,7 @@ use shoal_protocol::NodeId;
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::subnet::Subnet;
 
-use super::egress::{self, EGRESS_MARK, WayOut};
+use super::egress::{self, EGRESS_MARK, Egress};
 use super::tun;
 
 /// The sets and maps of the table, with their declarations. All data that changes is in them.
@@ -63,9 +63,9 @@ struct Table {
 
 impl Rules {
     /// Derives the rules from the node's plan and its containers' egress mappings.
-    pub(super) fn new<'a>(plan: &Plan, mappings: impl IntoIterator<Item = &'a WayOut>) -> Self {
+    pub(super) fn new<'a>(plan: &Plan, mappings: impl IntoIterator<Item = &'a Egress>) -> Self {
         let mut rules = Self::default();
-        for WayOut { inside, outside, .. } in mappings {
+        for Egress { inside, outside, .. } in mappings {
             rules.ipv4.extend("inside", [format!("{outside} : {inside}")]);
             rules.ipv4.extend("outside", [format!("{inside} : {outside}")]);
             rules.ipv4.extend("leaving", [format!("{inside} : {EGRESS_MARK}")]);
@@ -108,7 +108,7 @@ fn format_address(address: Ipv4Addr, ipv6: Option<Ipv6Subnet>) -> String {
 
 /// Returns the set element that allows traffic within a subnet.
 fn same_subnet(subnet: Subnet, ipv6: Option<Ipv6Subnet>) -> String {
-    let block = ipv6.map_or_else(|| subnet.to_string(), |ipv6| ipv6.part(subnet).to_string());
+    let block = ipv6.map_or_else(|| subnet.to_string(), |ipv6| ipv6.map_subnet(subnet).to_string());
     format!("{block} . {block}")
 }
 
@@ -119,7 +119,7 @@ impl Table {
         let subnet = network.subnet;
         let gateway = text_of(&network.gateway);
         self.extend("same", [same_subnet(subnet, ipv6)]);
-        let here: Vec<String> = network.here.keys().map(text_of).collect();
+        let here: Vec<String> = network.local_containers.keys().map(text_of).collect();
         self.extend("gateways", here.first().map(|task| format!("{gateway} : {task}")));
         // The gateway of the task's own network: replies to that of another one would not return through the router.
         self.extend("own", here.iter().map(|task| format!("{task} . {task} : {gateway}")));
@@ -230,8 +230,9 @@ pub(super) fn mark(address: Ipv4Addr) -> u32 {
 pub(super) fn bridge_rules(node: NodeId, plan: &Plan) -> String {
     let mac = router_mac(node).map(|byte| format!("{byte:02x}")).join(":");
     let redirect = |networks: Vec<(&PlannedNetwork, Option<Ipv6Subnet>)>| {
-        let from =
-            networks.iter().flat_map(|(network, ipv6)| network.here.keys().map(|task| format_address(*task, *ipv6)));
+        let from = networks
+            .iter()
+            .flat_map(|(network, ipv6)| network.local_containers.keys().map(|task| format_address(*task, *ipv6)));
         let from = from.collect::<Vec<_>>().join(", ");
         let rule = format!("ip saddr {{ {from} }} ether daddr set {mac}\n");
         if from.is_empty() { String::new() } else { rule }
@@ -290,7 +291,7 @@ mod tests {
         let tasks = |tasks: &[u8]| tasks.iter().map(|task| address(*task)).collect();
         let network = PlannedNetwork {
             ipv6: ipv6.map(|subnet| subnet.parse().unwrap()),
-            here: BTreeMap::from([(address(2), TaskId(1))]),
+            local_containers: BTreeMap::from([(address(2), TaskId(1))]),
             services: services.iter().map(|(service, of)| (address(*service), tasks(of))).collect(),
             ..PlannedNetwork::new(String::new(), "10.0.1.0/24".parse().unwrap(), address(1))
         };

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
 use shoal_control::overlay::Neighbour;
-use shoal_protocol::docker_api::TaskReach;
+use shoal_protocol::docker_api::TaskReachability;
 use tokio::net::TcpSocket;
 use tokio::time::timeout;
 
@@ -26,14 +26,14 @@ const CONCURRENCY: usize = 64;
 const TASKS_MAX: usize = 1024;
 
 /// Connects to all tasks and returns how long each took to answer.
-pub(super) async fn probe_all(neighbours: Vec<Neighbour>) -> Vec<TaskReach> {
+pub(super) async fn probe_all(neighbours: Vec<Neighbour>) -> Vec<TaskReachability> {
     let probes = stream::iter(neighbours.into_iter().take(TASKS_MAX)).map(|task| async move {
         let started = Instant::now();
         let milliseconds = match timeout(PROBE_TIMEOUT, connect(&task)).await {
             Ok(Ok(())) => Some(started.elapsed().as_secs_f64() * 1e3),
             Ok(Err(_)) | Err(_) => None,
         };
-        TaskReach { network: task.network, task: task.task, address: task.address.to_string(), milliseconds }
+        TaskReachability { network: task.network, task: task.task, address: task.address.to_string(), milliseconds }
     });
     probes.buffered(CONCURRENCY).collect().await
 }

@@ -26,11 +26,11 @@ use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::task::JoinHandle;
 
-use super::egress::{self, WayOut};
+use super::egress::{self, Egress};
 use super::nftables::Rules;
 use super::{conntrack, ipv6_of, namespace, tun};
 use crate::interfaces::{disable_ipv6, enable_ipv6};
-use crate::kernel::{self, ESRCH, link_index, name_of_link, nft, unless};
+use crate::kernel::{self, ESRCH, ignore_errno, link_index, name_of_link, nft};
 
 mod takeover;
 mod veths;
@@ -75,7 +75,7 @@ pub(super) struct Router {
     /// The containers that have interfaces to the router.
     containers: BTreeMap<TaskId, Container>,
     /// The egress mappings of containers that have no interface to the host.
-    pub(super) egress: BTreeMap<TaskId, WayOut>,
+    pub(super) egress: BTreeMap<TaskId, Egress>,
     /// Addresses of lost tasks whose tracked connections have been removed.
     gone: BTreeSet<Ipv4Addr>,
     /// Virtual addresses without tasks. Their conntrack entries point at the router itself.
@@ -143,8 +143,8 @@ impl Router {
     /// rules and veths are set up again instead.
     pub(super) async fn apply(&mut self, plan: &Plan, is_resync: bool) -> io::Result<()> {
         self.detach_shadowed(plan).await?;
-        self.containers.retain(|task, _| plan.has(*task));
-        self.egress.retain(|task, _| plan.has(*task));
+        self.containers.retain(|task, _| plan.is_attached(*task));
+        self.egress.retain(|task, _| plan.is_attached(*task));
         if is_resync {
             self.repair().await;
         }
@@ -156,7 +156,7 @@ impl Router {
             addresses.extend(own.map(|(address, _)| address));
             routes.extend(blocks(network.subnet, network.ipv6).map(|block| (block, RouteTarget::Unreachable)));
         }
-        let away = plan.away.keys().flat_map(|share| blocks(share.subnet(), plan.ipv6_beside(share.first)));
+        let away = plan.remote_shares.keys().flat_map(|share| blocks(share.subnet(), plan.ipv6_subnet_of(share.first)));
         routes.extend(away.map(|block| (block, RouteTarget::Tunnel)));
         self.set_addresses(LOOPBACK, addresses).await?;
         if let Some(machine) = link_index(&self.handle, egress::INTERFACE).await? {
@@ -231,7 +231,7 @@ impl Router {
             if wanted.get(&block) == Some(&target) {
                 wanted.remove(&block);
             } else {
-                unless(ESRCH, self.handle.route().del(message).execute().await)?;
+                ignore_errno(ESRCH, self.handle.route().del(message).execute().await)?;
             }
         }
         for (block, target) in wanted {
@@ -338,7 +338,7 @@ pub(super) async fn set_up_link(handle: &Handle, name: &str, ipv6: Option<Ipv6Su
 
 /// Returns a block of a network and, if the network has IPv6, the IPv6 block that belongs to it.
 pub(super) fn blocks(subnet: Subnet, ipv6: Option<Ipv6Subnet>) -> impl Iterator<Item = Block> {
-    let ipv6 = ipv6.map(|ipv6| ipv6.part(subnet)).map(|part| (part.first().into(), part.prefix()));
+    let ipv6 = ipv6.map(|ipv6| ipv6.map_subnet(subnet)).map(|part| (part.first().into(), part.prefix()));
     std::iter::once((subnet.host(0).into(), subnet.prefix())).chain(ipv6)
 }
 

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use shoal_control::overlay::{Attachment, Plan};
-use shoal_protocol::docker_api::TaskReach;
+use shoal_protocol::docker_api::TaskReachability;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::runtime::{self, Handle};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -18,7 +18,7 @@ use super::bridge::HostNamespace;
 use super::dns::DnsServers;
 use super::router::{Container, Router};
 use super::tunnel::Tunnel;
-use super::{Incoming, LinksCell, OverlayMetrics, WayOut, namespace, reachability};
+use super::{Egress, Incoming, LinksCell, OverlayMetrics, namespace, reachability};
 
 /// Debounce delay after a change of the plan.
 const DEBOUNCE: Duration = Duration::from_millis(10);
@@ -39,7 +39,7 @@ pub(super) enum Request {
     /// Connects the router to a bridge of Docker Engine.
     Bridge { attachment: Attachment, bridge: String, reply: oneshot::Sender<io::Result<()>> },
     /// Routes a container's external traffic through the router.
-    AddEgress { task: TaskId, egress: WayOut, reply: oneshot::Sender<io::Result<()>> },
+    AddEgress { task: TaskId, egress: Egress, reply: oneshot::Sender<io::Result<()>> },
     /// Takes over a container that an earlier daemon has connected, and starts its DNS server.
     Adopt { task: TaskId, container: Container },
     /// Changes the networks of a running container.
@@ -51,7 +51,7 @@ pub(super) enum Request {
     /// Receives packets from another node.
     Receive { from: NodeId, stream: Incoming },
     /// Checks which tasks answer.
-    Reach { service: Option<String>, reply: oneshot::Sender<io::Result<Vec<TaskReach>>> },
+    Reach { service: Option<String>, reply: oneshot::Sender<io::Result<Vec<TaskReachability>>> },
     /// Removes the router.
     Close { reply: oneshot::Sender<io::Result<()>> },
 }
@@ -61,7 +61,7 @@ pub(super) struct AttachmentChange {
     pub(super) container: Container,
     /// The attachment to remove.
     pub(super) detached: Option<Attachment>,
-    pub(super) egress: Option<WayOut>,
+    pub(super) egress: Option<Egress>,
 }
 
 /// Starts the thread. It ends with the last sender of plans or requests.
@@ -188,7 +188,7 @@ impl Worker {
         }
         open.router.apply(&plan, is_resync).await?;
         open.dns.start_on_gateways(&plan)?;
-        for (task, namespace) in self.on_bridges.extract_if(.., |task, _| plan.has(*task)) {
+        for (task, namespace) in self.on_bridges.extract_if(.., |task, _| plan.is_attached(*task)) {
             // Several engine versions (23.0.11, 25.0.5 and later, 26.0 and 26.1.0 to 26.1.2) forward no DNS queries for
             // containers without external connectivity. Source: moby, commit 77a47dba3b.
             if plan.servers.get(&task).is_some_and(Vec::is_empty)
@@ -276,7 +276,7 @@ impl Worker {
         open.router.connect(task, container).await
     }
 
-    async fn add_egress(&mut self, task: TaskId, egress: WayOut) -> io::Result<()> {
+    async fn add_egress(&mut self, task: TaskId, egress: Egress) -> io::Result<()> {
         let node = self.node;
         let has_plan = self.next_resync.is_some();
         let open = self.open().await?;

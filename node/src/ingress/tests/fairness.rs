@@ -6,7 +6,7 @@ use super::*;
 const LIMIT: usize = 8;
 
 #[tokio::test]
-async fn a_client_with_all_places_makes_room_for_others() {
+async fn a_client_with_all_permits_is_evicted_for_others() {
     let task = EchoTask::start(b'a').await;
     let greedy = reserve_port();
     let other = reserve_port();
@@ -74,13 +74,13 @@ async fn a_client_with_many_waiting_connections_leaves_room_for_another() {
     let port = reserve_port();
     let ingress = Ingress::spawn(config(HERE, LIMIT), Arc::<Nodes>::default());
     publish(&ingress, port, &[(1, HERE, task.address)]).await;
-    let count = permit::WAITING.each + 20;
+    let count = permit::WAITING.per_source + 20;
     let mut held = Vec::new();
     for _ in 0..LIMIT + count {
         held.extend(TcpStream::connect((LOCALHOST, port)).await);
     }
     wait_for("them to find no place", || async { ingress.metrics().paused.get() >= count as u64 }).await;
-    assert!(ingress.shared.waiting.used() <= permit::WAITING.each);
+    assert!(ingress.shared.waiting.used() <= permit::WAITING.per_source);
 
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 9], 0).into()).unwrap();

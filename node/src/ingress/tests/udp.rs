@@ -270,7 +270,7 @@ async fn a_client_whose_datagrams_wait_for_a_tunnel_leaves_room_for_another() {
         let _ = client(flooded).await.send(&datagram).await; // the port may not be open yet
         tokio::task::yield_now().await;
     }
-    assert!(near.shared.queued_bytes.used() <= QUEUED_BYTES.each);
+    assert!(near.shared.queued_bytes.used() <= QUEUED_BYTES.per_source);
 
     let other = UdpSocket::bind("127.0.0.9:0").await.unwrap();
     other.connect((LOCALHOST, port)).await.unwrap();

@@ -6,11 +6,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use shoal_control::connections::network;
+use shoal_control::connections::client_key;
 use shoal_control::flows::{Answer, FlowId, FlowKey};
 use shoal_control::routes::Backend;
+use shoal_network::fair_semaphore::Permit;
 use shoal_network::port_socket::PortSocket;
-use shoal_network::room::Place;
 use shoal_protocol::TaskId;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::net::UdpSocket;
@@ -53,7 +53,7 @@ enum Sink {
 /// A datagram that waits for a tunnel.
 struct Queued {
     frame: Vec<u8>,
-    _bytes: Place<IpAddr>,
+    _bytes: Permit<IpAddr>,
 }
 
 /// The data of a flow for the tokio task that serves it.
@@ -116,7 +116,9 @@ impl Upstream {
             Sink::Tunnel(queue) => queue,
         };
         let Some(frame) = datagrams::frame(datagram) else { return Ok(false) };
-        let Some(bytes) = shared.queued_bytes.try_acquire_many(network(client), frame.len()) else { return Ok(false) };
+        let Some(bytes) = shared.queued_bytes.try_acquire_many(client_key(client), frame.len()) else {
+            return Ok(false);
+        };
         match queue.try_send(Queued { frame, _bytes: bytes }) {
             Ok(()) => Ok(true),
             Err(mpsc::error::TrySendError::Full(_)) => Ok(false),
@@ -166,7 +168,7 @@ impl Flow {
             Ok::<_, TunnelError>(stream)
         };
         let result = match timeout(OPEN_TIMEOUT, open).await {
-            Err(_) => Err(TunnelError::Silent),
+            Err(_) => Err(TunnelError::TimedOut),
             Ok(Err(error)) => Err(error),
             Ok(Ok(stream)) => {
                 self.port.metrics.add(|port| &port.connected_remote, 1);
@@ -201,7 +203,7 @@ impl Flow {
         match self.shared.flows().answered(&self.key, self.id, now) {
             Answer::Late => return,
             Answer::First => self.port.record_success(self.task),
-            Answer::Further => {}
+            Answer::Subsequent => {}
         }
         let Some(socket) = self.socket.upgrade() else { return };
         match socket.send(datagram, self.key.client, self.key.local) {

@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use rand::seq::SliceRandom;
-use shoal_containers::driver::files::{FileContent, FileSource, TaskFiles};
-use shoal_control::core::Withheld;
+use shoal_containers::driver::secrets::{FileContent, FileSource, TaskFiles};
+use shoal_control::core::AccessError;
 use shoal_control::task::PlannedFile;
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::{Kind, NodeId, ObjectId, TaskId};
 use tokio::sync::{mpsc, oneshot};
 use zeroize::Zeroizing;
 
-use crate::transport::{Hidden, SecretError, TransportHandle};
+use crate::transport::{SecretError, SecretKind, TransportHandle};
 
 /// Upper bound on requests that wait for the event loop; then senders wait.
 const REQUESTS_MAX: usize = 16;
@@ -29,7 +29,7 @@ pub(super) type Content = Zeroizing<Vec<u8>>;
 pub(in crate::runtime) struct FileRequest {
     pub(super) task: TaskId,
     pub(super) what: Requested,
-    pub(super) reply: oneshot::Sender<Result<Authorized, Withheld>>,
+    pub(super) reply: oneshot::Sender<Result<Authorized, AccessError>>,
 }
 
 /// The kind of data that a task requests.
@@ -71,35 +71,35 @@ pub(in crate::runtime) fn start(
 
 #[async_trait]
 impl FileSource for Fetcher {
-    async fn content(&self, task: TaskId, file: &PlannedFile) -> Result<FileContent, Withheld> {
+    async fn content(&self, task: TaskId, file: &PlannedFile) -> Result<FileContent, AccessError> {
         let Authorized { location, is_template } = self.authorize(task, Requested::File(file.kind, file.id)).await?;
-        let bytes = self.fetch(task, location, Hidden::Secret(file.id)).await?;
+        let bytes = self.fetch(task, location, SecretKind::Secret(file.id)).await?;
         Ok(FileContent { bytes, is_template })
     }
 
-    async fn credentials(&self, task: TaskId) -> Result<Option<RegistryAuth>, Withheld> {
+    async fn credentials(&self, task: TaskId) -> Result<Option<RegistryAuth>, AccessError> {
         let Authorized { location, .. } = self.authorize(task, Requested::Credentials).await?;
-        let bytes = self.fetch(task, location, Hidden::Credentials).await?;
+        let bytes = self.fetch(task, location, SecretKind::Credentials).await?;
         if bytes.is_empty() {
             return Ok(None);
         }
         let auth = serde_json::from_slice(&bytes)
-            .map_err(|_| Withheld::Refused("the registry credentials are malformed".to_owned()))?;
+            .map_err(|_| AccessError::Refused("the registry credentials are malformed".to_owned()))?;
         Ok(Some(auth))
     }
 }
 
 impl Fetcher {
     /// Asks this node's event loop.
-    async fn authorize(&self, task: TaskId, what: Requested) -> Result<Authorized, Withheld> {
-        let ended = || Withheld::NotYet("the daemon is shutting down".to_owned());
+    async fn authorize(&self, task: TaskId, what: Requested) -> Result<Authorized, AccessError> {
+        let ended = || AccessError::NotYet("the daemon is shutting down".to_owned());
         let (reply, answer) = oneshot::channel();
         self.requests.send(FileRequest { task, what, reply }).await.map_err(|_| ended())?;
         answer.await.map_err(|_| ended())?
     }
 
     /// Returns the data, from a manager if necessary.
-    async fn fetch(&self, task: TaskId, location: Location, what: Hidden) -> Result<Content, Withheld> {
+    async fn fetch(&self, task: TaskId, location: Location, what: SecretKind) -> Result<Content, AccessError> {
         let mut managers = match location {
             Location::Local(bytes) => return Ok(bytes),
             Location::Managers(managers) => managers,
@@ -109,13 +109,13 @@ impl Fetcher {
         for manager in managers.into_iter().take(MANAGERS_TRIED_MAX) {
             match self.transport.secret(manager, task, what).await {
                 Ok(bytes) => return Ok(bytes),
-                Err(SecretError::Withheld(refused @ Withheld::Refused(_))) => return Err(refused),
-                Err(SecretError::Withheld(Withheld::NotYet(reason))) => last_error = reason,
+                Err(SecretError::Withheld(refused @ AccessError::Refused(_))) => return Err(refused),
+                Err(SecretError::Withheld(AccessError::NotYet(reason))) => last_error = reason,
                 Err(SecretError::Unreachable(error)) => {
                     last_error = format!("failed to ask manager {manager}: {error}")
                 }
             }
         }
-        Err(Withheld::NotYet(last_error))
+        Err(AccessError::NotYet(last_error))
     }
 }

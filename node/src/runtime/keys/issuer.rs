@@ -73,10 +73,10 @@ impl Member {
             Role::Worker => (None, None),
         };
         let membership = Membership { root_pem: root.pem().to_owned(), certificate, granted, manager_key, lock };
-        let own = self.control.own_status().address.unwrap_or_else(|| self.transport.advertise_address());
+        let own = self.control.local_status().address.unwrap_or_else(|| self.transport.advertise_address());
         let own = (self.control.me(), own);
         // The node dials all of them until it has the replicated state.
-        let is_star = self.control.nodes().wiring().is_star();
+        let is_star = self.control.nodes().topology().is_star();
         let others = self.transport.peers().into_iter().filter(|peer| !is_star || peer.granted.role == Role::Manager);
         let others = others.map(|peer| (peer.node, peer.address));
         let peers = std::iter::once(own).chain(others).take(JOIN_PEERS_MAX).collect();
@@ -103,7 +103,7 @@ impl Member {
         let issuer = match source {
             None => return,
             Some(Source::Manager(manager)) => Issuer::Manager(manager),
-            Some(Source::Itself) => {
+            Some(Source::Local) => {
                 Issuer::Itself(self.issue_renewal(self.control.me(), &self.renewer.key.public_key()))
             }
         };

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_control::renewal::{Renewal, Source, Validity, is_useful};
-use shoal_identity::{AtRest, IdentityError, Lock, Membership, NodeKey, Root};
+use shoal_control::renewal::{Renewal, Source, Validity, may_replace};
+use shoal_identity::{IdentityError, KeysAtRest, Lock, Membership, NodeKey, Root};
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
 use shoal_protocol::token::Role;
 use shoal_protocol::{NodeId, Now, Time, WallTime};
@@ -181,7 +181,7 @@ async fn obtain(
         return Err(RenewalError::NoKey);
     }
     let verified = root.verify(&certificate, &key.public_key()).map_err(IdentityError::from)?;
-    if !is_useful(verified.expires, expires, wall) {
+    if !may_replace(verified.expires, expires, wall) {
         return Err(RenewalError::Expired(verified.expires));
     }
     if verified.granted.role != role {
@@ -193,7 +193,7 @@ async fn obtain(
     let relocks = lock != current_lock;
     let renewed =
         Membership { root_pem: root.pem().to_owned(), certificate, granted: verified.granted, manager_key, lock };
-    let AtRest { identity, membership } = AtRest::new(key, &renewed)?;
+    let KeysAtRest { identity, membership } = KeysAtRest::new(key, &renewed)?;
     let identity = relocks.then_some(identity);
     // The disk may still contain the keys unencrypted, or sealed with a key that has leaked. So the old data are
     // overwritten.
@@ -360,7 +360,7 @@ mod tests {
         let manager_key = locked.manager_key.clone().unwrap();
         let first = locked.lock.clone().unwrap();
         let mut secrets = ClusterSecrets::open(&cluster.sealed, &manager_key, cluster.id).unwrap();
-        secrets.relock().unwrap();
+        secrets.rotate_unlock_key().unwrap();
         let second = Lock { number: 2, ..secrets.lock(&cluster).unwrap() };
         let (transport, _events) = start(&key, locked.clone()).await;
         let dir = tempfile::tempdir().unwrap();
@@ -397,7 +397,7 @@ mod tests {
         let (_, loaded) = disk::open(dir.path()).unwrap();
         let identity = loaded.identity.unwrap();
         let membership = loaded.cluster.unwrap();
-        assert!(AtRest::open(&identity, &membership, Some(&first.key)).is_err(), "the former key opens nothing");
-        assert_eq!(AtRest::open(&identity, &membership, Some(&second.key)).unwrap().1, present);
+        assert!(KeysAtRest::open(&identity, &membership, Some(&first.key)).is_err(), "the former key opens nothing");
+        assert_eq!(KeysAtRest::open(&identity, &membership, Some(&second.key)).unwrap().1, present);
     }
 }

@@ -1,8 +1,8 @@
 //! Reads and rotates the cluster's keys on a manager: the root CA, the managers' key, join tokens and the unlock key.
 
-use shoal_api::Rotation;
-use shoal_control::core::keys::{self, Relocking};
-use shoal_identity::{ClusterSecrets, IdentityError, ManagerKey, Root, next_edition};
+use shoal_api::ClusterUpdate;
+use shoal_control::core::keys::{self, UnlockKeyChange};
+use shoal_identity::{ClusterSecrets, IdentityError, ManagerKey, Root, rotate_keys};
 use shoal_protocol::docker_api::JoinTokens;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::ClusterObject;
@@ -62,7 +62,7 @@ impl Member {
     /// Rotates tokens and the unlock key and changes settings. All other keys are rotated by a later write.
     pub(in crate::runtime) fn rotate(
         &mut self,
-        what: &Rotation,
+        what: &ClusterUpdate,
         version: u64,
         reply: oneshot::Sender<Result<Written, WriteError>>,
     ) {
@@ -74,14 +74,14 @@ impl Member {
         }
     }
 
-    fn rotated(&self, what: &Rotation, version: u64) -> Result<ClusterObject, WriteError> {
+    fn rotated(&self, what: &ClusterUpdate, version: u64) -> Result<ClusterObject, WriteError> {
         let (key, cluster) = self.managers_key()?;
         let settings = what.settings.clone().unwrap_or_else(|| cluster.settings.clone());
-        let relocking = Relocking::decide(cluster.settings.auto_lock, settings.auto_lock, what.unlock_key)?;
+        let relocking = UnlockKeyChange::decide(cluster.settings.auto_lock, settings.auto_lock, what.unlock_key)?;
         let rotate = cluster.rotate || what.keys;
         let shown = what.shown.clone().unwrap_or_else(|| cluster.shown.clone());
         let mut changed = ClusterObject { index: version, settings, shown, rotate, ..cluster.clone() };
-        if what.tokens.is_empty() && relocking == Relocking::Keep {
+        if what.tokens.is_empty() && relocking == UnlockKeyChange::Keep {
             return Ok(changed);
         }
         let (mut secrets, _) = self.secrets()?;
@@ -90,10 +90,10 @@ impl Member {
             secrets.rotate(*role).map_err(failed)?;
         }
         match relocking {
-            Relocking::Keep => {}
-            Relocking::Drop => secrets.unlock(),
-            Relocking::Replace => {
-                secrets.relock().map_err(failed)?;
+            UnlockKeyChange::Keep => {}
+            UnlockKeyChange::Drop => secrets.remove_unlock_key(),
+            UnlockKeyChange::Replace => {
+                secrets.rotate_unlock_key().map_err(failed)?;
                 changed.lock += 1;
             }
         }
@@ -136,7 +136,7 @@ impl Member {
             false => self.transport.public_key(node),
         };
         let managers = keys::next_owners(self.control.store(), public_key);
-        next_edition(cluster, key.as_ref(), &managers, clock::now().wall)
+        rotate_keys(cluster, key.as_ref(), &managers, clock::now().wall)
             .map_err(|error| WriteError::Storage(error.to_string()))
     }
 }

@@ -3,7 +3,7 @@
 //! [`secret_access`] decides what a task may read. The manager that decrypts the data checks that, for its own tasks
 //! too.
 
-use shoal_control::core::{Withheld, secret_access};
+use shoal_control::core::{AccessError, secret_access};
 use shoal_identity::{Purpose, open_secret, seal_secret};
 use shoal_protocol::object::{FileSpec, Sealed};
 use shoal_protocol::token::Role;
@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 
 use super::fetcher::{Authorized, Content, FileRequest, Location, Requested};
 use crate::runtime::member::{Member, WriteWaiter};
-use crate::transport::Hidden;
+use crate::transport::SecretKind;
 
 impl Member {
     /// Answers a request of one of this node's tasks.
@@ -26,7 +26,7 @@ impl Member {
         });
     }
 
-    fn authorize_credentials(&self, task: TaskId) -> Result<Authorized, Withheld> {
+    fn authorize_credentials(&self, task: TaskId) -> Result<Authorized, AccessError> {
         let me = self.control.me();
         let location = match secret_access::credentials_for(self.control.store(), me, task)? {
             None => Location::Local(Content::default()),
@@ -41,34 +41,35 @@ impl Member {
         &self,
         node: NodeId,
         task: TaskId,
-        what: Hidden,
-    ) -> Result<Content, Withheld> {
+        what: SecretKind,
+    ) -> Result<Content, AccessError> {
         match what {
-            Hidden::Secret(id) => self.secret_for(node, task, id),
-            Hidden::Credentials => self.credentials_for(node, task),
+            SecretKind::Secret(id) => self.secret_for(node, task, id),
+            SecretKind::Credentials => self.credentials_for(node, task),
         }
     }
 
-    fn credentials_for(&self, node: NodeId, task: TaskId) -> Result<Content, Withheld> {
+    fn credentials_for(&self, node: NodeId, task: TaskId) -> Result<Content, AccessError> {
         if !self.can_decrypt() {
-            return Err(Withheld::NotYet("the contacted node is not a manager".to_owned()));
+            return Err(AccessError::NotYet("the contacted node is not a manager".to_owned()));
         }
         match secret_access::credentials_for(self.control.store(), node, task)? {
             None => Ok(Content::default()),
             Some((service, sealed)) => {
                 let decrypted = self.decrypt(Purpose::Credentials(service), sealed.key_generation, &sealed.data);
-                decrypted
-                    .map_err(|error| Withheld::NotYet(format!("failed to decrypt the registry credentials: {error}")))
+                decrypted.map_err(|error| {
+                    AccessError::NotYet(format!("failed to decrypt the registry credentials: {error}"))
+                })
             }
         }
     }
 
-    fn authorize_file(&self, task: TaskId, kind: Kind, id: ObjectId) -> Result<Authorized, Withheld> {
+    fn authorize_file(&self, task: TaskId, kind: Kind, id: ObjectId) -> Result<Authorized, AccessError> {
         let me = self.control.me();
-        secret_access::may_have(self.control.store(), me, task, kind, id)?;
-        let gone = || Withheld::NotYet(format!("{} {id} is gone", kind.name()));
+        secret_access::authorize(self.control.store(), me, task, kind, id)?;
+        let gone = || AccessError::NotYet(format!("{} {id} is gone", kind.name()));
         let head = self.control.store().object(kind, id).ok_or_else(gone)?;
-        let spec = FileSpec::parse(kind, &head.spec).map_err(|error| Withheld::Refused(error.to_string()))?;
+        let spec = FileSpec::parse(kind, &head.spec).map_err(|error| AccessError::Refused(error.to_string()))?;
         let location = match kind {
             Kind::Secret if !self.can_decrypt() => Location::Managers(self.linked_managers()),
             Kind::Secret => Location::Local(self.secret_for(me, task, id)?),
@@ -80,12 +81,12 @@ impl Member {
         Ok(Authorized { location, is_template: spec.is_template() })
     }
 
-    fn secret_for(&self, node: NodeId, task: TaskId, id: ObjectId) -> Result<Content, Withheld> {
+    fn secret_for(&self, node: NodeId, task: TaskId, id: ObjectId) -> Result<Content, AccessError> {
         if !self.can_decrypt() {
-            return Err(Withheld::NotYet("the contacted node is not a manager".to_owned()));
+            return Err(AccessError::NotYet("the contacted node is not a manager".to_owned()));
         }
-        secret_access::may_have(self.control.store(), node, task, Kind::Secret, id)?;
-        self.decrypt_secret(id).map_err(Withheld::NotYet)
+        secret_access::authorize(self.control.store(), node, task, Kind::Secret, id)?;
+        self.decrypt_secret(id).map_err(AccessError::NotYet)
     }
 
     /// Decrypts a secret. The caller has to check who may have it.
@@ -154,7 +155,7 @@ impl Member {
     }
 
     /// Returns true if a secret has exactly this data.
-    pub(in crate::runtime) fn holds(&self, id: ObjectId, data: &[u8]) -> Result<bool, WriteError> {
+    pub(in crate::runtime) fn secret_equals(&self, id: ObjectId, data: &[u8]) -> Result<bool, WriteError> {
         self.ensure_can_decrypt()?;
         let decrypted = self.decrypt_secret(id).map_err(WriteError::Precondition)?;
         Ok(decrypted.as_slice() == data)

@@ -6,9 +6,9 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::Method;
-use shoal_api::read_refusal;
+use shoal_api::read_error_message;
 use shoal_control::core::Control;
-use shoal_control::drain::{Ask, Drain, DrainStatus, End};
+use shoal_control::drain::{Drain, DrainOutcome, DrainRequest, DrainStatus};
 use shoal_protocol::token::Role;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, Time};
@@ -26,8 +26,8 @@ pub(in crate::runtime) struct Drainer {
     state: Drain,
     /// Number of requests so far; each goes to the next manager.
     request_count: usize,
-    results: mpsc::Receiver<Result<Ask, String>>,
-    sender: mpsc::Sender<Result<Ask, String>>,
+    results: mpsc::Receiver<Result<DrainRequest, String>>,
+    sender: mpsc::Sender<Result<DrainRequest, String>>,
 }
 
 impl Drainer {
@@ -43,8 +43,8 @@ impl Drainer {
     }
 
     /// Returns how the drain has ended; `None` while it is in progress.
-    pub(in crate::runtime) fn outcome(&self, control: &Control, now: Time) -> Option<End> {
-        self.state.end(self.drain_status(control), now)
+    pub(in crate::runtime) fn outcome(&self, control: &Control, now: Time) -> Option<DrainOutcome> {
+        self.state.outcome(self.drain_status(control), now)
     }
 
     pub(in crate::runtime) fn timeout(&self, control: &Control) -> Option<Time> {
@@ -56,7 +56,7 @@ impl Drainer {
     }
 
     /// Waits for the result of a request. Cancel safe.
-    pub(in crate::runtime) async fn next(&mut self) -> Result<Ask, String> {
+    pub(in crate::runtime) async fn next(&mut self) -> Result<DrainRequest, String> {
         match self.results.recv().await {
             Some(result) => result,
             None => std::future::pending().await,
@@ -64,10 +64,10 @@ impl Drainer {
     }
 
     /// Handles the result of a request.
-    pub(in crate::runtime) fn handle_result(&mut self, result: Result<Ask, String>, now: Time) {
+    pub(in crate::runtime) fn handle_result(&mut self, result: Result<DrainRequest, String>, now: Time) {
         match result {
-            Ok(Ask::Drain) => tracing::info!("this node is drained until its daemon starts again"),
-            Ok(Ask::Resume) => tracing::info!("this node takes tasks again"),
+            Ok(DrainRequest::Drain) => tracing::info!("this node is drained until its daemon starts again"),
+            Ok(DrainRequest::Resume) => tracing::info!("this node takes tasks again"),
             Err(error) => tracing::warn!(%error, "failed to change this node's availability; retrying"),
         }
         self.state.answered(now);
@@ -88,7 +88,7 @@ impl Drainer {
                 let ended = |_| WriteError::ShuttingDown.to_string();
                 written.await.map_err(ended)?.map(drop).map_err(|error| error.to_string())
             });
-            return Some((Write::StepAside { id: self.me, is_back: change == Ask::Resume }, reply));
+            return Some((Write::DrainForShutdown { id: self.me, is_back: change == DrainRequest::Resume }, reply));
         }
         let managers = transport.peers().into_iter().filter(|peer| peer.granted.role == Role::Manager);
         let managers: Vec<NodeId> = managers.map(|peer| peer.node).collect();
@@ -100,14 +100,14 @@ impl Drainer {
             let response = peer_api::call_peer(&transport, manager, request(change)?).await;
             match response.map_err(|error| error.to_string())? {
                 response if response.status().is_success() => Ok(()),
-                response => Err(read_refusal(response).await),
+                response => Err(read_error_message(response).await),
             }
         });
         None
     }
 
     /// Waits in the background for the answer to a request.
-    fn spawn_request(&self, change: Ask, result: impl Future<Output = Result<(), String>> + Send + 'static) {
+    fn spawn_request(&self, change: DrainRequest, result: impl Future<Output = Result<(), String>> + Send + 'static) {
         let sender = self.sender.clone();
         tokio::spawn(async move {
             let timed_out = || Err(format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()));
@@ -118,10 +118,10 @@ impl Drainer {
     }
 }
 
-fn request(change: Ask) -> Result<Request, String> {
+fn request(change: DrainRequest) -> Result<Request, String> {
     let path = match change {
-        Ask::Drain => "/shoal/self/drain",
-        Ask::Resume => "/shoal/self/resume",
+        DrainRequest::Drain => "/shoal/self/drain",
+        DrainRequest::Resume => "/shoal/self/resume",
     };
     let request = Request::builder().method(Method::POST).uri(path).header("host", "shoal");
     request.body(Body::empty()).map_err(|error| error.to_string())

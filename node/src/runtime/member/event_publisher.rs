@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_api::Hub;
-use shoal_api::events::difference::{Container, Facts, Kind, Phase, container_events, difference};
+use shoal_api::EventBus;
+use shoal_api::events::difference::{Container, Kind, ObjectState, Phase, container_events, object_event};
 use shoal_api::snapshot::NodeState;
 use shoal_control::core::{ChangeFeed, Control};
 use shoal_control::task::plan::container_plan;
-use shoal_control::task::{NodeIdentity, ServiceAnnotations, Wanted};
+use shoal_control::task::{Assignment, NodeIdentity, ServiceAnnotations};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::ObjectHead;
 use shoal_protocol::spec::{Availability, ModeKind, TaskTemplate};
@@ -20,12 +20,12 @@ use crate::runtime::node_state::node_state;
 
 /// The last known state of all objects, from which events are derived.
 pub(in crate::runtime) struct EventPublisher {
-    hub: Arc<Hub>,
+    hub: Arc<EventBus>,
     /// Time at which this node began to watch.
     started: WallTime,
     /// True if this node reports the events of its containers; false if a Docker Engine does.
     publishes_containers: bool,
-    objects: BTreeMap<Object, Facts>,
+    objects: BTreeMap<Object, ObjectState>,
     containers: BTreeMap<TaskId, Container>,
 }
 
@@ -73,7 +73,7 @@ impl Object {
         }
     }
 
-    fn facts(self, control: &Control) -> Option<Facts> {
+    fn facts(self, control: &Control) -> Option<ObjectState> {
         match self {
             Self::Node(node) => node_facts(control, node),
             Self::Service(service) => service_facts(control, service),
@@ -84,7 +84,12 @@ impl Object {
 
 impl EventPublisher {
     /// Starts from the present state, which gives no events.
-    pub(in crate::runtime) fn new(hub: Arc<Hub>, control: &Control, publishes_containers: bool, now: WallTime) -> Self {
+    pub(in crate::runtime) fn new(
+        hub: Arc<EventBus>,
+        control: &Control,
+        publishes_containers: bool,
+        now: WallTime,
+    ) -> Self {
         let found = objects(control).into_iter().filter_map(|object| Some((object, object.facts(control)?)));
         let objects = found.collect();
         let containers = BTreeMap::new();
@@ -107,7 +112,7 @@ impl EventPublisher {
             let after = object.facts(control);
             let name = (object.kind(), object.id());
             let before = self.objects.get(&object);
-            if let Some(event) = difference(name.0, &name.1, before, after.as_ref(), self.started, now) {
+            if let Some(event) = object_event(name.0, &name.1, before, after.as_ref(), self.started, now) {
                 self.hub.publish(event);
             }
             match after {
@@ -144,7 +149,7 @@ fn task(key: &Key) -> Option<TaskId> {
     if let Key::TaskStatus(_, task) = key { Some(*task) } else { None }
 }
 
-fn node_facts(control: &Control, node: NodeId) -> Option<Facts> {
+fn node_facts(control: &Control, node: NodeId) -> Option<ObjectState> {
     let object = control.store().node(node)?;
     let spec = control.store().node_spec(node)?;
     let hostname = control.store().hostname(node).unwrap_or_default();
@@ -166,10 +171,10 @@ fn node_facts(control: &Control, node: NodeId) -> Option<Facts> {
     let index = object.index;
     let created = object.created;
     let updated = object.updated;
-    Some(Facts { name: hostname.to_owned(), index, created, updated, tracked })
+    Some(ObjectState { name: hostname.to_owned(), index, created, updated, tracked })
 }
 
-fn service_facts(control: &Control, service: ServiceId) -> Option<Facts> {
+fn service_facts(control: &Control, service: ServiceId) -> Option<ObjectState> {
     let object = control.store().service(service)?;
     let spec = control.store().service_spec(service)?;
     let mut tracked = BTreeMap::new();
@@ -182,14 +187,14 @@ fn service_facts(control: &Control, service: ServiceId) -> Option<Facts> {
     let index = object.index;
     let created = object.created;
     let updated = object.updated;
-    Some(Facts { name: spec.name.clone(), index, created, updated, tracked })
+    Some(ObjectState { name: spec.name.clone(), index, created, updated, tracked })
 }
 
-fn object_facts(object: &ObjectHead) -> Facts {
+fn object_facts(object: &ObjectHead) -> ObjectState {
     let index = object.index;
     let created = object.created;
     let updated = object.updated;
-    Facts { name: object.name.clone(), index, created, updated, tracked: BTreeMap::new() }
+    ObjectState { name: object.name.clone(), index, created, updated, tracked: BTreeMap::new() }
 }
 
 fn availability(availability: Availability) -> &'static str {
@@ -229,7 +234,7 @@ fn attributes(control: &Control, task: TaskId, report: &TaskReport) -> BTreeMap<
     else {
         return BTreeMap::new(); // the service is being removed, and its labels are gone
     };
-    let wanted = Wanted {
+    let wanted = Assignment {
         service: report.service,
         slot: report.slot,
         desired: TaskState::Running,
@@ -240,7 +245,7 @@ fn attributes(control: &Control, task: TaskId, report: &TaskReport) -> BTreeMap<
         generic: Default::default(),
         fenced: false,
     };
-    let node = NodeIdentity::new(control.me(), cluster, control.own_status());
+    let node = NodeIdentity::new(control.me(), cluster, control.local_status());
     let Ok(plan) = container_plan(task, &wanted, &template, &node) else {
         return BTreeMap::new(); // the service has changed and no longer gives a valid plan
     };

@@ -79,7 +79,7 @@ impl PeerDiscovery {
         while let Some(action) = self.state.poll_action() {
             match action {
                 Action::Announce => self.beacon.iter().for_each(Beacon::announce),
-                Action::AskNames => self.resolve_seeds(),
+                Action::ResolveNames => self.resolve_seeds(),
                 Action::Dial(address) => {
                     tracing::debug!(%address, "dialling a member that announced itself on the local link");
                     self.transport.dial(address);

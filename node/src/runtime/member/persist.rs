@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_control::core::{Event, PersistBatch, Room};
+use shoal_control::core::{Event, PersistBatch, SpaceNeeded};
 use shoal_protocol::catalog::Proposal;
 use shoal_protocol::{Key, Level};
 use tokio::sync::{mpsc, watch};
@@ -125,7 +125,7 @@ async fn report_space(
     reported: &mut Option<String>,
     reports: &mpsc::Sender<Event>,
 ) -> Result<(), mpsc::error::SendError<Event>> {
-    let refusal = disk.refusal().map(|error| error.to_string());
+    let refusal = disk.space_error().map(|error| error.to_string());
     if refusal == *reported {
         return Ok(());
     }
@@ -144,7 +144,7 @@ fn merge<'a>(batches: impl Iterator<Item = &'a PersistBatch>) -> Result<Batch, s
     let mut catalog = None;
     let mut left_behind = None;
     let mut incarnation = None;
-    let mut room = Room::Reserve;
+    let mut room = SpaceNeeded::Reserve;
     for batch in batches {
         for record in &batch.records {
             removed.remove(&record.key);
@@ -155,11 +155,11 @@ fn merge<'a>(batches: impl Iterator<Item = &'a PersistBatch>) -> Result<Batch, s
         removed.extend(gone);
         leases = batch.leases.as_ref().or(leases);
         catalog = batch.catalog.as_ref().or(catalog);
-        left_behind = batch.left_behind.as_ref().or(left_behind);
+        left_behind = batch.lost_changes.as_ref().or(left_behind);
         incarnation = batch.incarnation.max(incarnation);
-        room = match (room, batch.room) {
-            (Room::ForMore, _) | (_, Room::ForMore) => Room::ForMore,
-            (_, Room::ForRecords) if !batch.records.is_empty() => Room::ForRecords,
+        room = match (room, batch.space) {
+            (SpaceNeeded::ForGrowth, _) | (_, SpaceNeeded::ForGrowth) => SpaceNeeded::ForGrowth,
+            (_, SpaceNeeded::ForRecords) if !batch.records.is_empty() => SpaceNeeded::ForRecords,
             (room, _) => room,
         };
     }

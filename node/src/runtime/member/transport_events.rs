@@ -20,7 +20,7 @@ impl Member {
                 self.handle(Event::Address { node, address });
                 self.handle(Event::PeerUp { node, granted });
                 self.handle_discovery(discovery::Event::Up(node));
-                self.gossip.meet(address);
+                self.gossip.gossip_with(address);
             }
             TransportEvent::Down { node } => {
                 tracing::info!(%node, "disconnected");
@@ -33,7 +33,7 @@ impl Member {
             TransportEvent::Unknown { from, number } => self.telemetry.record_unknown(from, number),
             TransportEvent::Message { from, message: PeerMessage::Gossip(bytes) } => {
                 if let Some(peer) = self.transport.peer(from) {
-                    self.gossip.received(peer.address, bytes);
+                    self.gossip.receive(peer.address, bytes);
                 }
             }
             TransportEvent::Message { from, message } => {

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use shoal_containers::driver::files;
-use shoal_identity::{AtRest, IdentityError, UnlockKey};
+use shoal_containers::driver::secrets;
+use shoal_identity::{IdentityError, KeysAtRest, UnlockKey};
 use shoal_protocol::value::Value;
 use shoal_protocol::{ClusterId, Key};
 
@@ -37,7 +37,7 @@ impl LockedState {
 
     /// Keeps the stored state if its keys are sealed; returns it otherwise.
     pub(in crate::runtime) fn hold_if_sealed(&mut self, loaded: Loaded) -> Option<Loaded> {
-        if loaded.identity.as_deref().and_then(AtRest::sealed_of).is_none() {
+        if loaded.identity.as_deref().and_then(KeysAtRest::sealed_node_id).is_none() {
             return Some(loaded);
         }
         self.set(Some(loaded));
@@ -56,7 +56,7 @@ impl LockedState {
             return Err(MembershipError::NotLocked);
         };
         // The key is checked before all records are copied, so that a wrong key costs little.
-        match AtRest::open(identity, membership, Some(key)) {
+        match KeysAtRest::open(identity, membership, Some(key)) {
             Ok(_) => {}
             Err(IdentityError::Sealed) => return Err(MembershipError::WrongKey),
             Err(error) => return Err(failed(error.into())),
@@ -69,7 +69,7 @@ impl LockedState {
         let mut records = self.loaded.iter().flat_map(|loaded| &loaded.records);
         let record =
             records.find(|record| record.key == Key::Cluster).ok_or("the stored state has no cluster record")?;
-        match Value::open(record) {
+        match Value::from_record(record) {
             Ok(Some(Value::Cluster(cluster))) => Ok(cluster.id),
             Ok(_) => Err("the cluster record was written by another version".to_owned()),
             Err(error) => Err(error.to_string()),
@@ -93,7 +93,7 @@ impl Daemon {
     /// Leaves the cluster while the node is locked. The other nodes are not told, as it cannot connect to them.
     pub(in crate::runtime) async fn leave_locked(&mut self, force: bool) -> Result<(), MembershipError> {
         let identity = self.locked.loaded.as_ref().and_then(|loaded| loaded.identity.as_deref());
-        let Some(node) = identity.and_then(AtRest::sealed_of) else { return Err(MembershipError::NotMember) };
+        let Some(node) = identity.and_then(KeysAtRest::sealed_node_id) else { return Err(MembershipError::NotMember) };
         if !force {
             return Err(MembershipError::Locked);
         }
@@ -107,7 +107,7 @@ impl Daemon {
                 "failed to find this cluster's containers while leaving it; remove them by hand"
             ),
         }
-        files::clear(node, &BTreeSet::new());
+        secrets::clear(node, &BTreeSet::new());
         self.delete_cluster_data().await.map_err(|error| failed(error.into()))?;
         self.locked.set(None);
         Ok(())

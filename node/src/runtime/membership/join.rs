@@ -85,13 +85,13 @@ impl Daemon {
     /// Starts to join for a user who waits for the result.
     pub(in crate::runtime) fn join_for_client(
         &mut self,
-        request: shoal_api::Joining,
+        request: shoal_api::JoinOptions,
         reply: Reply,
     ) -> Result<(), (Reply, MembershipError)> {
         if let Err(error) = self.ensure_no_membership() {
             return Err((reply, error));
         }
-        let shoal_api::Joining { seeds, token, availability, addresses } = request;
+        let shoal_api::JoinOptions { seeds, token, availability, addresses } = request;
         if let Err(error) = self.choose_addresses(addresses) {
             return Err((reply, error));
         }

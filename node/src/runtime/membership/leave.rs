@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_containers::driver::files;
+use shoal_containers::driver::secrets;
 use shoal_protocol::token::Role;
 use tokio::task::JoinHandle;
 
@@ -114,7 +114,7 @@ impl Daemon {
         let cleanup = tokio::spawn(async move {
             member.agent.finish().await;
             shells::stop_all(&member.shells.driver).await;
-            files::clear(member.shells.node, &BTreeSet::new());
+            secrets::clear(member.shells.node, &BTreeSet::new());
             member.close().await;
         });
         self.leave = LeavePhase::StoppingContainers { cleanup, reply };

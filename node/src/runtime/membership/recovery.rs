@@ -7,12 +7,12 @@ use std::time::Duration;
 use anyhow::Context;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use shoal_api::GivenAddresses;
-use shoal_control::core::recovery::{self, Beginning, Recovered};
+use shoal_api::AddressOptions;
+use shoal_control::core::recovery::{self, LineageStart, Recovered};
 use shoal_control::core::{Event, PersistBatch};
 use shoal_control::lease::Durable;
 use shoal_identity::{Backup, ClusterSecrets, Membership, NodeKey, Root};
-use shoal_protocol::catalog::Report;
+use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::Availability;
@@ -51,7 +51,7 @@ impl Daemon {
         let enough = member.control.leases().voters().majority();
         let alive = probe_all(&member.transport, &member.other_voters(), enough).await.into_keys().collect();
         let recovered = member.control.recover(&alive, clock::now(), rand::random()).map_err(refused)?;
-        let unsure = recovered.unsure.clone();
+        let unsure = recovered.in_doubt.clone();
         self.begin_lineage(recovered).await.map_err(|error| failed(format!("{error:#}")))?;
         tracing::warn!(
             ?unsure,
@@ -63,7 +63,7 @@ impl Daemon {
     /// Starts a newer lineage, to overrule a manager that was recovered although a majority was still alive.
     pub(in crate::runtime) async fn overrule_recovery(&mut self) -> anyhow::Result<()> {
         let Some(member) = &self.member else { return Ok(()) };
-        match member.control.succeed(clock::now(), rand::random()) {
+        match member.control.supersede_strays(clock::now(), rand::random()) {
             Ok(recovered) => {
                 tracing::warn!("a manager was recovered although a majority was alive; continuing in a newer lineage");
                 self.begin_lineage(recovered).await
@@ -91,7 +91,7 @@ impl Daemon {
             records,
             leases: Some(leases),
             catalog: Some(catalog),
-            left_behind: member.control.left_behind().cloned(),
+            left_behind: member.control.lost_changes().cloned(),
             restarted: false,
             transport: None,
             seeds: self.seeds(),
@@ -110,10 +110,10 @@ impl Daemon {
         force: bool,
     ) -> Result<(), MembershipError> {
         self.ensure_no_membership()?;
-        self.choose_addresses(GivenAddresses::default())?;
+        self.choose_addresses(AddressOptions::default())?;
         let key = NodeKey::generate();
         let membership = manager_membership(&backup, &key)?;
-        let Backup { applied, records, made, .. } = backup;
+        let Backup { applied, records, created: made, .. } = backup;
         let managers = addresses(&records, Some(Role::Manager));
         let (transport, events) = self.open_transport(key.clone(), &membership, None).await.map_err(failed)?;
         let live_manager = if force { None } else { probe_all(&transport, &managers, 1).await.pop_first() };
@@ -125,10 +125,10 @@ impl Daemon {
             )));
         }
         let known = addresses(&records, None);
-        let records = recovery::admitted(records, key.node_id(), availability, wall_clock()).map_err(failed)?;
-        let catalog = Report { applied, pending: None };
+        let records = recovery::with_manager(records, key.node_id(), availability, wall_clock()).map_err(failed)?;
+        let catalog = HistoryReport { applied, pending: None };
         let now = wall_clock();
-        let beginning = Beginning { now, latest: now, random: rand::random(), strays: BTreeSet::new() };
+        let beginning = LineageStart { now, latest: now, random: rand::random(), strays: BTreeSet::new() };
         let recovered =
             recovery::recover(key.node_id(), records, &Durable::default(), catalog, &beginning).map_err(failed)?;
         let start = InitialState {
@@ -166,7 +166,7 @@ fn manager_membership(backup: &Backup, key: &NodeKey) -> Result<Membership, Memb
 
 /// Returns the last known addresses of the nodes in a state; only those with the role, if one is given.
 fn addresses(records: &[Record], role: Option<Role>) -> BTreeMap<NodeId, BTreeSet<SocketAddr>> {
-    let has_role = |record: &Record| match (Value::open(record), role) {
+    let has_role = |record: &Record| match (Value::from_record(record), role) {
         (Ok(Some(Value::Node(NodeObject { spec, .. }))), Some(role)) => {
             shoal_protocol::spec::NodeSpec::read(&spec).is_ok_and(|spec| spec.role == role)
         }
@@ -177,7 +177,7 @@ fn addresses(records: &[Record], role: Option<Role>) -> BTreeMap<NodeId, BTreeSe
         .iter()
         .filter_map(|record| if let Key::Node(node) = record.key { has_role(record).then_some(node) } else { None })
         .collect();
-    let reported = records.iter().filter_map(|record| match (record.key, Value::open(record)) {
+    let reported = records.iter().filter_map(|record| match (record.key, Value::from_record(record)) {
         (Key::NodeStatus(node), Ok(Some(Value::NodeStatus(status)))) if listed.contains(&node) => {
             Some((node, BTreeSet::from([status.address?])))
         }
@@ -233,7 +233,7 @@ impl Member {
     /// leases.
     async fn disconnect_for_restart(&mut self) {
         for peer in self.transport.peers() {
-            self.transport.send(peer.node, &PeerMessage::Farewell { restarting: true }, Priority::High);
+            self.transport.send(peer.node, &PeerMessage::Departure { restarting: true }, Priority::High);
         }
         tokio::time::sleep(FLUSH_TIMEOUT).await;
         self.close().await;
@@ -253,6 +253,6 @@ impl Member {
         let store = self.control.store();
         let keys = store.keys().filter(|key| key.is_durable());
         let records = keys.filter_map(|key| store.record(key)).collect();
-        Ok(Backup { made: clock::now().wall, key, applied: self.control.applied(), records })
+        Ok(Backup { created: clock::now().wall, key, applied: self.control.applied(), records })
     }
 }

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use anyhow::Context;
-use shoal_control::core::LeftBehind;
+use shoal_control::core::LostChanges;
 use shoal_control::lease;
-use shoal_identity::{AtRest, Membership, NodeKey, UnlockKey};
+use shoal_identity::{KeysAtRest, Membership, NodeKey, UnlockKey};
 use shoal_protocol::NodeId;
-use shoal_protocol::catalog::Report;
+use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::codec;
 use shoal_protocol::record::Record;
 
@@ -25,8 +25,8 @@ pub(in crate::runtime) struct StoredState {
     pub(super) membership: Membership,
     pub(super) records: Vec<Record>,
     pub(super) leases: Option<lease::Durable>,
-    pub(super) catalog: Option<Report>,
-    pub(super) left_behind: Option<LeftBehind>,
+    pub(super) catalog: Option<HistoryReport>,
+    pub(super) left_behind: Option<LostChanges>,
     pub(super) addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
 }
 
@@ -36,7 +36,7 @@ impl StoredState {
         let damaged = "the store of this node is damaged: move its data directory away and join the cluster again";
         let identity = loaded.identity.context(damaged)?;
         let membership = loaded.cluster.context(damaged)?;
-        let (key, membership) = AtRest::open(&identity, &membership, unlock).context(damaged)?;
+        let (key, membership) = KeysAtRest::open(&identity, &membership, unlock).context(damaged)?;
         Ok(Self {
             key,
             membership,
@@ -82,7 +82,7 @@ impl Daemon {
             .addresses
             .iter()
             .map(|(id, addresses)| KnownPeer { id: *id, addresses: addresses.iter().copied().collect() });
-        let AtRest { identity, membership } = AtRest::new(&start.key, &start.membership)?;
+        let KeysAtRest { identity, membership } = KeysAtRest::new(&start.key, &start.membership)?;
         let batch = Batch {
             forget_cluster: true,
             // A member that returned with a token may have had its keys unencrypted on disk.

@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use shoal_api::Metrics;
 use shoal_containers::driver::Capacity;
-use shoal_containers::driver::measured::Measured;
+use shoal_containers::driver::metrics::InstrumentedDriver;
 use shoal_containers::fake::FakeDriver;
 use shoal_control::lease::Renewals;
 use shoal_protocol::WallTime;
@@ -177,10 +177,10 @@ fn documented() -> BTreeSet<MetricFamily> {
 /// Creates one series of each family whose labels are not known in advance.
 async fn one_of_each(all: &AllMetrics) {
     let driver = std::sync::Arc::new(FakeDriver::new("n1", Capacity { nano_cpus: 1, memory_bytes: 1 }));
-    Measured::wrap(driver, all.shells.driver.clone()).list().await.unwrap();
+    InstrumentedDriver::wrap(driver, all.shells.driver.clone()).list().await.unwrap();
     all.shells.health.record(PEER, shoal_control::view::Health::Suspect);
     crate::ingress::metrics::touch(&all.shells.ingress, PublishedPort::tcp(80));
-    all.api.note_task(TaskUsage { memory_bytes: Some(1), ..TaskUsage::default() });
+    all.api.record_task(TaskUsage { memory_bytes: Some(1), ..TaskUsage::default() });
     all.api.count_request(&axum::http::Method::GET, axum::http::StatusCode::OK, Duration::ZERO);
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use libp2p::PeerId;
 use libp2p::swarm::{ConnectionId, Stream, StreamProtocol};
-use shoal_control::connections::network;
+use shoal_control::connections::client_key;
 use shoal_control::dialer;
 use shoal_protocol::{Level, NodeId};
 use tokio::sync::oneshot;
@@ -104,7 +104,7 @@ impl EventLoop {
     /// Returns true if a node has no link yet and is neither far nor incompatible.
     fn may_link(&self, node: NodeId) -> bool {
         let is_linked = self.shared.link(node).is_some() || self.has_pending_link(node, false);
-        !is_linked && !self.dialer.is_far(node) && !self.incompatible.contains_key(&node)
+        !is_linked && !self.dialer.is_on_demand(node) && !self.incompatible.contains_key(&node)
     }
 
     /// Begins the handshake for a link on a connection that this node dialled. Answers `probes` once the other node has
@@ -178,7 +178,7 @@ impl EventLoop {
         mut stream: PeerStream,
     ) {
         self.set_state(id, State::Joining, JOIN_TIMEOUT);
-        let permit = self.joins.try_take(network(remote.ip()));
+        let permit = self.joins.try_acquire(client_key(remote.ip()));
         let allowed = self.limiter.allow(remote.ip(), Instant::now());
         let (Some(permit), true) = (permit, allowed) else {
             tokio::spawn(async move { join::refuse_busy(&mut stream).await });
@@ -219,7 +219,7 @@ impl EventLoop {
                 (None, None)
             }
             Outcome::Refused(Refusal::Duplicate, _) => {
-                ended = dialer::Outcome::Crossed;
+                ended = dialer::Outcome::SimultaneousOpen;
                 (None, None)
             }
             Outcome::Refused(reason, by) => (None, Some((reason, by.map(|by| (by.node, by.granted.role))))),
@@ -397,7 +397,7 @@ impl EventLoop {
 
 /// Returns the refusal for a node whose version is too old, worded for display on that node.
 pub(crate) fn outdated_message() -> String {
-    format!("the cluster cannot talk to the version of this node: install shoal {} or later", Level::OWN)
+    format!("the cluster cannot talk to the version of this node: install shoal {} or later", Level::CURRENT)
 }
 
 /// Returns how the attempt to reach a member ended, if the node that answered admits this one.

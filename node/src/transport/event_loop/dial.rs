@@ -62,7 +62,7 @@ impl EventLoop {
     /// Dials a seed address, unless a dial to it is in progress.
     pub(super) fn dial_seed(&mut self, address: SocketAddr) {
         let is_dialled = self.dialling.values().any(|(to, _)| *to == address);
-        if !self.dialer.heard(address, self.time()) && !is_dialled {
+        if !self.dialer.on_discovered(address, self.time()) && !is_dialled {
             self.dial(address, Dial::Seed);
         }
     }
@@ -104,7 +104,7 @@ impl EventLoop {
 
     pub(super) fn attempt_ended(&mut self, member: Option<NodeId>, address: SocketAddr, outcome: Outcome) {
         if let Some(node) = member {
-            self.dialer.ended(node, address, outcome, self.time());
+            self.dialer.on_attempt_ended(node, address, outcome, self.time());
             if matches!(outcome, Outcome::Refused | Outcome::Failed) {
                 self.link_waiters.remove(&node);
             }

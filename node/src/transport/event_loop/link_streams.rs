@@ -23,7 +23,7 @@ impl EventLoop {
         stream: Stream,
     ) {
         let from = link.peer.certificate.node;
-        let Some(permit) = self.shared.accepted.try_take(from) else { return };
+        let Some(permit) = self.shared.accepted.try_acquire(from) else { return };
         let plain = protocols::plain(protocol);
         let mut stream = PeerStream::on_link(stream, link.register_stream(), permit, plain.is_some());
         match plain.as_ref().unwrap_or(protocol) {

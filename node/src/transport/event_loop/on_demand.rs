@@ -18,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 impl EventLoop {
     /// Dials a far member, and drops `reply` when the attempt ends. Does nothing for other nodes.
     pub(super) fn link_on_demand(&mut self, node: NodeId, reply: oneshot::Sender<()>) {
-        if self.shared.link(node).is_none() && self.dialer.ask_for(node, self.time()) {
+        if self.shared.link(node).is_none() && self.dialer.request_dial(node, self.time()) {
             let waiting = self.link_waiters.entry(node).or_default();
             waiting.retain(|caller| !caller.is_closed());
             waiting.push(reply);
@@ -39,8 +39,8 @@ impl EventLoop {
         let before = std::mem::take(&mut self.unused);
         for link in self.shared.links().into_iter().filter(|link| link.peer.dialled) {
             let node = link.peer.certificate.node;
-            let has_streams = || self.shared.opened.has(&node) || self.shared.accepted.has(&node);
-            if !self.dialer.is_far(node) || link.has_stream_within(IDLE_TIMEOUT) || has_streams() {
+            let has_streams = || self.shared.opened.is_held_by(&node) || self.shared.accepted.is_held_by(&node);
+            if !self.dialer.is_on_demand(node) || link.has_stream_within(IDLE_TIMEOUT) || has_streams() {
                 continue;
             }
             self.unused.insert(node);

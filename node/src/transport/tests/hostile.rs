@@ -8,7 +8,7 @@ use crate::transport::wire::{self, Hello, HelloReply, Introduction, JoinResponse
 use futures::StreamExt;
 use libp2p::StreamProtocol;
 use libp2p::swarm::dial_opts::DialOpts;
-use shoal_control::core::Withheld;
+use shoal_control::core::AccessError;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::{ObjectId, TaskId};
@@ -236,12 +236,12 @@ async fn a_secret_request_names_its_node_and_gets_the_managers_reply() {
     let id = worker.id;
     let asked_node = manager.id;
     let task = TaskId(3);
-    let secret = Hidden::Secret(ObjectId(4));
+    let secret = SecretKind::Secret(ObjectId(4));
     let large = vec![7; shoal_protocol::object::DATA_BYTES_LIMIT - 1];
     for (given, want) in [
         (Ok(Zeroizing::new(large.clone())), Ok(large)),
-        (Err(Withheld::NotYet("later".to_owned())), Err(Withheld::NotYet("later".to_owned()))),
-        (Err(Withheld::Refused("no".to_owned())), Err(Withheld::Refused("no".to_owned()))),
+        (Err(AccessError::NotYet("later".to_owned())), Err(AccessError::NotYet("later".to_owned()))),
+        (Err(AccessError::Refused("no".to_owned())), Err(AccessError::Refused("no".to_owned()))),
     ] {
         let deciding = manager.expect("a question", |event| match event {
             TransportEvent::Secret { from, task, what, reply } => Some(((from, task, what), reply)),
@@ -260,7 +260,7 @@ async fn a_secret_request_names_its_node_and_gets_the_managers_reply() {
         }
     }
     let asked_of_worker = manager.handle.secret(worker.id, task, secret).await;
-    assert!(matches!(asked_of_worker, Err(SecretError::Withheld(Withheld::NotYet(_)))), "{asked_of_worker:?}");
+    assert!(matches!(asked_of_worker, Err(SecretError::Withheld(AccessError::NotYet(_)))), "{asked_of_worker:?}");
     let stranger = worker.handle.secret(NodeId(99), task, secret).await;
     assert!(matches!(stranger, Err(SecretError::Unreachable(_))), "{stranger:?}");
 }
@@ -275,7 +275,7 @@ async fn a_node_that_asks_for_many_secrets_keeps_no_other_waiting() {
     link(&mut other, &mut manager).await;
     let asked = manager.id;
     let task = TaskId(3);
-    let secret = Hidden::Secret(ObjectId(4));
+    let secret = SecretKind::Secret(ObjectId(4));
     for _ in 0..30 {
         let handle = greedy.handle.clone();
         tokio::spawn(async move { handle.secret(asked, task, secret).await });
@@ -311,12 +311,12 @@ async fn a_node_that_opens_all_the_streams_it_can_leaves_room_for_others() {
     link(&mut other, &mut manager).await;
     // The manager reads no events meanwhile, so the streams wait for it.
     let mut held = Vec::new();
-    while held.len() < crate::transport::link::STREAMS.each {
+    while held.len() < crate::transport::link::STREAMS.per_source {
         let Ok(mut stream) = greedy.handle.open_tunnel(manager.id).await else { break };
         let _ = stream.write_u8(0).await; // the manager may have dropped it
         held.push(stream);
     }
-    assert!(held.len() > event_loop::OUTBOX.each, "only {} streams were opened", held.len());
+    assert!(held.len() > event_loop::OUTBOX.per_source, "only {} streams were opened", held.len());
     let mut stream = other.handle.open_api(manager.id).await.unwrap();
     stream.write_u8(7).await.unwrap();
     let mut accepted = manager

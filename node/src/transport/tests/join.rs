@@ -13,7 +13,7 @@ async fn decide(cluster: &TestCluster, manager: &mut TestNode, count: usize) {
                 TransportEvent::Join { request, reply } => {
                     assert_eq!(request.node, NodeId::from_public_key(&request.public_key));
                     assert!(request.source.is_loopback());
-                    assert_eq!(request.level, Level::OWN);
+                    assert_eq!(request.level, Level::CURRENT);
                     let decision = match cluster.secrets.role_of(&request.secret) {
                         None => Err(JoinRefusal::InvalidToken),
                         Some(role) => {
@@ -263,7 +263,7 @@ async fn an_address_with_all_the_joins_it_can_have_leaves_room_for_another() {
     let token = cluster.token(Role::Worker);
     // The manager never answers these, so they keep their permits.
     let mut undecided = Vec::new();
-    for _ in 0..crate::transport::event_loop::JOINS.each {
+    for _ in 0..crate::transport::event_loop::JOINS.per_source {
         let node = new_node().await;
         let seeds = seeds.clone();
         let token = token.clone();

@@ -1,6 +1,6 @@
 //! Exec: programs have the restrictions of their container, and exit with it.
 
-use shoal_containers::driver::exec::{End, Program, Size};
+use shoal_containers::driver::exec::{Program, StdioStream, TerminalSize};
 use tokio_util::sync::CancellationToken;
 
 use super::health::processes;
@@ -11,7 +11,7 @@ fn program(line: &str) -> Program {
     Program { args, stdout: true, stderr: true, ..Program::default() }
 }
 
-async fn read(end: Option<End>, ended: &CancellationToken) -> String {
+async fn read(end: Option<StdioStream>, ended: &CancellationToken) -> String {
     let mut text = Vec::new();
     let mut buffer = [0; 4096];
     while let Some(end) = &end
@@ -35,7 +35,7 @@ async fn run(
         stdin.write_all(input.as_bytes()).await?;
     }
     let code = async {
-        let code = launched.ended.await;
+        let code = launched.exit_code.await;
         ended.cancel();
         code
     };
@@ -156,7 +156,7 @@ fn a_terminal_is_the_containers_and_has_a_size() {
         let wanted = Program {
             stdin: true,
             user: "nobody".to_owned(),
-            terminal: Some(Size { rows: 33, columns: 99 }),
+            terminal: Some(TerminalSize { rows: 33, columns: 99 }),
             ..program(line)
         };
         let launched = driver.execute(plan.task, &wanted).await?;
@@ -171,11 +171,11 @@ fn a_terminal_is_the_containers_and_has_a_size() {
             text.push_str(&String::from_utf8_lossy(&buffer[..count]));
         }
         ensure!(text == "/dev/pts/0\r\n33 99\r\nxterm\r\n", "{text}");
-        Size { rows: 5, columns: 6 }.give(&launched.terminal.context("no terminal")?)?;
+        TerminalSize { rows: 5, columns: 6 }.apply_to(&launched.terminal.context("no terminal")?)?;
         stdin.write_all(b"typed\n").await?;
         let text = tokio::time::timeout(TIMEOUT, read(Some(stdout), &ended)).await?;
         ensure!(text.starts_with("typed\r\n5 6\r\ntyped\r\n") && text.contains(" nobody "), "{text}");
-        ensure!(launched.ended.await == 0);
+        ensure!(launched.exit_code.await == 0);
         node.close(driver).await
     });
 }

@@ -27,7 +27,7 @@ fn a_data_directory_that_cannot_hold_containers_is_named() {
     let data = overlay_in(place.path()).unwrap();
     isolated(async {
         let (node, driver): (Node, EmbeddedDriver) = Node::new_in(&data).await?;
-        let reason = driver.obstacle().context("nothing keeps containers from starting")?;
+        let reason = driver.host_problem().context("nothing keeps containers from starting")?;
         ensure!(reason.contains("is on the file system overlay") && reason.contains("ext4"), "{reason}");
         ensure!(!node.data.path().join("trial").exists(), "the trial left its directory");
         match driver.prepare(&node.plan(1, "true")).await {
@@ -38,7 +38,7 @@ fn a_data_directory_that_cannot_hold_containers_is_named() {
     });
     isolated(async {
         let (node, driver) = Node::new().await?;
-        ensure!(driver.obstacle().is_none(), "{:?}", driver.obstacle());
+        ensure!(driver.host_problem().is_none(), "{:?}", driver.host_problem());
         node.close(driver).await
     });
 }

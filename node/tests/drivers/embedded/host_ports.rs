@@ -49,11 +49,11 @@ fn ingress(node: &Node, driver: &EmbeddedDriver) -> anyhow::Result<IngressHandle
         flows_max: 10,
         seed: 1,
         clock: Arc::new(move || Time(start.elapsed().as_millis() as u64)),
-        serving: Arc::default(),
+        tracker: Arc::default(),
         metrics: Arc::default(),
         forwarders: Forwarders::start()?,
         links: Handle::current(),
-        containers: driver.returns_answers(),
+        transparent_subnet: driver.transparent_subnet(),
     };
     Ok(Ingress::spawn(config, Arc::new(NoPeers)))
 }

@@ -49,11 +49,11 @@ pub(crate) fn attachment(last: u8) -> Attachment {
 /// Returns the plan of a node that has these containers in the network, and another node the last addresses.
 pub(crate) fn plan(containers: &[(u8, TaskId)]) -> Plan {
     let network = PlannedNetwork {
-        here: containers.iter().map(|(last, task)| (address(*last), *task)).collect(),
+        local_containers: containers.iter().map(|(last, task)| (address(*last), *task)).collect(),
         ..PlannedNetwork::new("skynet".to_owned(), attachment(2).subnet, address(1))
     };
     let away = BTreeMap::from([(Share { first: address(128), prefix: 25 }, NodeId(9))]);
-    Plan { networks: BTreeMap::from([(NETWORK, network)]), away, ..Plan::default() }
+    Plan { networks: BTreeMap::from([(NETWORK, network)]), remote_shares: away, ..Plan::default() }
 }
 
 /// Returns the identifier of a node that has no router yet.
@@ -84,10 +84,11 @@ fn a_router_that_failed_to_start_does_not_take_its_own_network_for_the_machines(
         let bridge = add_bridge()?;
         overlay.apply(plan(&[(2, TaskId(1))]));
         mount("none", "/dev/net", "tmpfs", MountFlags::empty(), None)?;
-        let refused = overlay.bridge(&attachment(2), &bridge).await.err().context("there is no tunnel")?.to_string();
+        let refused =
+            overlay.connect_bridge(&attachment(2), &bridge).await.err().context("there is no tunnel")?.to_string();
         ensure!(refused.contains("/dev/net/tun"), "{refused}");
         unmount("/dev/net", UnmountFlags::empty())?;
-        overlay.bridge(&attachment(2), &bridge).await?;
+        overlay.connect_bridge(&attachment(2), &bridge).await?;
         Ok(overlay.close().await?)
     });
 }
@@ -100,13 +101,13 @@ fn a_port_into_a_bridge_is_finished_by_the_next_attempt() {
         let overlay = Overlay::start(node, Handle::current(), OverlayMetrics::default())?;
         let bridge = add_bridge()?;
         overlay.apply(plan(&[(2, TaskId(1))]));
-        overlay.bridge(&attachment(2), &bridge).await?;
+        overlay.connect_bridge(&attachment(2), &bridge).await?;
         let port = || in_router(node, "ip -o route show 10.0.1.0/24 | grep -o 'dev n.*scope link'");
         let whole = port()?;
         // The kernel has made the interface, and the daemon was killed before it went on.
         in_router(node, "ip link set $(ip -br link | grep -o '^n[^@]*') down")?;
         ensure!(port().is_err(), "the route is left");
-        overlay.bridge(&attachment(2), &bridge).await?;
+        overlay.connect_bridge(&attachment(2), &bridge).await?;
         ensure!(port()? == whole, "{} is not {whole}", port()?);
         Ok(overlay.close().await?)
     });
@@ -129,7 +130,7 @@ fn parts_of_a_network_that_another_program_removes_come_back() {
     in_mount_namespace(async {
         let (node, driver) = Node::new().await?;
         let opened = Arc::new(AtomicUsize::new(0));
-        node.overlay.use_links(StreamCounter(opened.clone()));
+        node.overlay.set_links(StreamCounter(opened.clone()));
         let mut plans = [node.plan(1, "sleep 1000"), node.plan(2, "sleep 1000")];
         let mut networks = plan(&[(2, plans[0].task), (3, plans[1].task)]);
         node.overlay.apply(networks.clone());
@@ -249,10 +250,12 @@ fn a_starting_daemon_leaves_the_networks_unchanged() {
         ping()?;
         drop(driver);
         let restarted = Overlay::start(node.identity.id, Handle::current(), OverlayMetrics::default())?;
-        restarted.begin(Plan::default());
-        let driver = EmbeddedDriver::open_alone(EmbeddedConfig { overlay: restarted.clone(), ..node.config() }).await?;
+        restarted.set_initial_plan(Plan::default());
+        let driver =
+            EmbeddedDriver::open_with_new_storage(EmbeddedConfig { overlay: restarted.clone(), ..node.config() })
+                .await?;
         // Answered after what came before it.
-        ensure!(restarted.reach(None).await?.is_empty(), "there is no plan yet");
+        ensure!(restarted.check_reachability(None).await?.is_empty(), "there is no plan yet");
         ping().context("the new daemon has cut off containers before it knew what they need")?;
         restarted.apply(networks);
         until("the new daemon knows the networks", || {
@@ -317,7 +320,7 @@ fn rules_for_the_bridges_of_an_engine_are_back_within_a_second() {
         let overlay = Overlay::start(node, Handle::current(), OverlayMetrics::default())?;
         let bridge = add_bridge()?;
         overlay.apply(plan(&[(2, TaskId(1))]));
-        overlay.bridge(&attachment(2), &bridge).await?;
+        overlay.connect_bridge(&attachment(2), &bridge).await?;
         let is_there = || run(&format!("nft list table bridge shoal-{}", &node.to_string()[..8]));
         until("the rules are there", is_there).await?;
         for _ in 0..2 {

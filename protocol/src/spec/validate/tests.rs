@@ -203,7 +203,7 @@ fn networks_of_the_service_count_where_the_template_names_none() {
 fn an_update_policy_with_gaps_is_filled_in() {
     let spec =
         ServiceSpec::parse(&spec(r#"{"UpdateConfig":{"Parallelism":2,"FailureAction":"","Monitor":0}}"#)).unwrap();
-    assert_eq!(spec.update_policy(), UpdateConfig { parallelism: 2, ..UpdateConfig::of_swarm() });
+    assert_eq!(spec.update_policy(), UpdateConfig { parallelism: 2, ..UpdateConfig::swarm_default() });
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
-use shoal_control::wiring::MESH_LIMIT_DEFAULT;
+use shoal_control::topology::MESH_LIMIT_DEFAULT;
 use shoal_sim::rivals::{Mix, run};
 use shoal_sim::{Counts, Options, clocks, cuts, outage, trace, upgrades, workload};
 

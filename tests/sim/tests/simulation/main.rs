@@ -49,7 +49,8 @@ fn settle(sim: &mut Sim, wanted: &BTreeMap<ServiceId, u64>) {
 
 fn holder_of(sim: &Sim, lease: LeaseId) -> Option<usize> {
     let now = sim.now().time;
-    (0..sim.len()).find(|&at| sim.hosts()[at].control().is_some_and(|control| control.uses(lease, now).is_some()))
+    (0..sim.len())
+        .find(|&at| sim.hosts()[at].control().is_some_and(|control| control.writable_epoch(lease, now).is_some()))
 }
 
 #[test]

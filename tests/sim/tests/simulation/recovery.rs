@@ -42,7 +42,7 @@ fn running(sim: &Sim) -> BTreeSet<(usize, TaskId)> {
 }
 
 fn troubles(sim: &Sim, at: usize) -> String {
-    sim.hosts()[at].control().map(|control| control.troubles().join("\n")).unwrap_or_default()
+    sim.hosts()[at].control().map(|control| control.warnings().join("\n")).unwrap_or_default()
 }
 
 fn voters(sim: &Sim, at: usize) -> usize {
@@ -390,7 +390,7 @@ fn no_recovery_takes_a_write_from_a_majority_that_lives() {
             let is_whole = |sim: &Sim| {
                 (0..count).all(|at| {
                     sim.hosts()[at].control().is_some_and(|control| {
-                        control.has_quorum(sim.now().time) && control.disagrees_for(sim.now().time).is_zero()
+                        control.has_quorum(sim.now().time) && control.diverged_for(sim.now().time).is_zero()
                     })
                 })
             };
@@ -511,7 +511,7 @@ fn a_manager_with_an_earlier_copy_of_its_disk_is_no_witness() {
 #[test]
 fn without_doubt_in_its_disk_a_manager_helps_to_lose_a_write() {
     let lost = (0..10).filter(|seed| {
-        let mut sim = without_a_witness(*seed, Faults { no_doubt: true, ..Faults::default() });
+        let mut sim = without_a_witness(*seed, Faults { no_rollback_detection: true, ..Faults::default() });
         submit(&mut sim, 1, create(3, 1)).is_ok() && !knows(&sim, 1, 2)
     });
     assert!(lost.count() > 0, "the simulator does not notice it");

@@ -101,7 +101,7 @@ fn without_repair_documents_stay_apart() {
 fn without_a_restarted_voters_wait_two_nodes_hold_a_lease() {
     let leases = lease::Faults { forget_grants_on_restart: true, no_restart_wait: true, ..lease::Faults::default() };
     // A voter that doubts its disk waits for others, which hides the fault in most runs.
-    let faults = Faults { leases, no_doubt: true, ..Faults::default() };
+    let faults = Faults { leases, no_rollback_detection: true, ..Faults::default() };
     let violation = first_violation(faults).expect("a forgotten grant must show");
     assert!(violation.contains("lease"), "{violation}");
 }

@@ -11,7 +11,8 @@ use shoal_sim::{self as sim, Options, Sim, rivals};
 
 fn holder_of(sim: &Sim, lease: LeaseId) -> Option<usize> {
     let now = sim.now().time;
-    (0..sim.len()).find(|&at| sim.hosts()[at].control().is_some_and(|control| control.uses(lease, now).is_some()))
+    (0..sim.len())
+        .find(|&at| sim.hosts()[at].control().is_some_and(|control| control.writable_epoch(lease, now).is_some()))
 }
 
 fn spec(name: &str, replicas: u64, port: u16) -> String {
@@ -313,7 +314,7 @@ fn one_dead_link_stops_no_writes() {
             );
             sim.run_for(Duration::from_secs(2));
         }
-        let troubles = sim.hosts()[other].control().map(|control| control.troubles().join("; ")).unwrap_or_default();
+        let troubles = sim.hosts()[other].control().map(|control| control.warnings().join("; ")).unwrap_or_default();
         assert!(troubles.contains("failed to reach node"), "{troubles}");
     }
 }

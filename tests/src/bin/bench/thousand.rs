@@ -99,8 +99,9 @@ fn pull_cable(world: &mut World, nodes: usize, at: usize) -> Result<f64> {
 /// Kills the manager with most leases. Returns the kilobytes that this brings the real worker.
 fn lose_manager(world: &mut World) -> Result<f64> {
     world.run_for(WINDOW)?;
-    let held =
-        |world: &World, at: usize| LeaseId::all().filter_map(|it| world.control(at).uses(it, world.now())).count();
+    let held = |world: &World, at: usize| {
+        LeaseId::all().filter_map(|it| world.control(at).writable_epoch(it, world.now())).count()
+    };
     let holder = (0..MANAGERS).max_by_key(|at| held(world, *at)).context("there is no manager")?;
     let before = world.meter(WORKER).news_bytes;
     world.kill(holder);

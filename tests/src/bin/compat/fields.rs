@@ -171,7 +171,7 @@ fn changed(whole: &Value, path: &str, change: &str) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_protocol::json::Zeros;
+    use shoal_protocol::json::ZeroValues;
     use shoal_protocol::spec::ServiceSpec;
 
     use super::*;
@@ -198,8 +198,8 @@ mod tests {
         ];
         let whole = service("a", "b", "c");
         let paths = paths(&whole);
-        for (parent, name) in Zeros::of_type::<ServiceSpec>().names() {
-            let is_refused = Zeros::of_type::<ServiceSpec>().is_opaque(parent, name);
+        for (parent, name) in ZeroValues::of_type::<ServiceSpec>().names() {
+            let is_refused = ZeroValues::of_type::<ServiceSpec>().is_opaque(parent, name);
             let is_there = paths.iter().any(|path| path.ends_with(&format!("/{name}")));
             assert!(is_refused || is_there || OTHERS.contains(&name), "{parent}.{name}");
         }

@@ -9,7 +9,7 @@ use axum::http::Uri;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use shoal_containers::docker::network::{IN_ENGINE_NAMES, engine_names};
+use shoal_containers::docker::network::{NETWORK_NAME_PREFIX, engine_names};
 use shoal_control::overlay::Attachment;
 use shoal_control::task::plan::LABEL_NODE;
 use shoal_network::resolv_conf::ResolvConf;
@@ -59,7 +59,7 @@ impl NetworkNames {
     /// Returns the engine's response about one or more containers with the users' names for networks; `None` if there
     /// is nothing to change.
     pub(super) fn translate_response(&self, response: &[u8]) -> Option<String> {
-        let text = str::from_utf8(response).ok().filter(|text| text.contains(IN_ENGINE_NAMES))?;
+        let text = str::from_utf8(response).ok().filter(|text| text.contains(NETWORK_NAME_PREFIX))?;
         let mut translated: Value = serde_json::from_str(text).ok()?;
         match &mut translated {
             Value::Array(containers) => containers.iter_mut().for_each(|container| self.translate_container(container)),
@@ -201,7 +201,7 @@ impl CreateBody {
         let user_dns =
             Dns { search: self.take_strings("DnsSearch"), options: self.take_strings("DnsOptions"), ..Dns::default() };
         let dns =
-            machine.find_services_with_engine(&user_dns, attachments.values().map(|(attachment, _)| &*attachment.name));
+            machine.prefer_services_in_docker(&user_dns, attachments.values().map(|(attachment, _)| &*attachment.name));
         for (name, texts) in [("DnsSearch", dns.search), ("DnsOptions", dns.options)] {
             if !texts.is_empty() {
                 self.host.insert(name.to_owned(), texts.into());

@@ -9,18 +9,18 @@ use futures::future::{OptionFuture, ready};
 use futures::{FutureExt, StreamExt};
 use hyper::upgrade::OnUpgrade;
 use serde::Deserialize;
-use shoal_containers::driver::by_hand::{Attached, Wish};
+use shoal_containers::driver::container_ops::{AttachOptions, Attached};
 use shoal_containers::driver::inventory::{ContainerInfo, ContainerState};
 use shoal_containers::driver::{LogQuery, LogStream};
 use shoal_protocol::{TaskId, WallTime};
 use tokio::io::AsyncWriteExt;
 use tokio_util::sync::CancellationToken;
 
-use crate::listen::Hangup;
 use crate::local::containers;
 use crate::local::exec::ResizeQuery;
 use crate::server::frames::frame;
 use crate::server::hijack::{CopyUntil, Duplex, OutputOptions, ProcessStreams, copy_streams, detach_keys, hijack};
+use crate::server::listen::Hangup;
 use crate::server::query::{is_true, parse_query};
 use crate::server::relay::write_with_timeout;
 use crate::{Api, ApiError};
@@ -43,10 +43,10 @@ pub(crate) struct AttachQuery {
 }
 
 impl AttachQuery {
-    pub(crate) fn options(&self) -> Wish {
+    pub(crate) fn options(&self) -> AttachOptions {
         let [stdin, stdout, stderr, from_start] =
             [&self.stdin, &self.stdout, &self.stderr, &self.logs].map(|value| is_true(value.as_deref()));
-        Wish { stdin, stdout, stderr, from_start }
+        AttachOptions { stdin, stdout, stderr, from_start }
     }
 }
 
@@ -58,8 +58,7 @@ pub(crate) async fn attach(
 ) -> Result<Response, ApiError> {
     let query: AttachQuery = parse_query(&request)?;
     let inventory = api.backend.inventory().await?;
-    let ContainerInfo { plan, standing: standalone, state, .. } =
-        containers::find(inventory.containers(false).await?, &name)?;
+    let ContainerInfo { plan, standalone, state, .. } = containers::find(inventory.containers(false).await?, &name)?;
     let task = plan.task;
     let raw = plan.spec.tty;
     let options = query.options();
@@ -115,7 +114,7 @@ pub(crate) async fn attach(
 async fn replay(
     api: &Api,
     task: TaskId,
-    options: Wish,
+    options: AttachOptions,
     until: Option<WallTime>,
     output_options: OutputOptions,
     client: &mut Box<dyn Duplex>,
@@ -146,7 +145,7 @@ pub(crate) async fn resize(
     let query: ResizeQuery = parse_query(&request)?;
     let inventory = api.backend.inventory().await?;
     let container = containers::find(inventory.containers(false).await?, &name)?;
-    let terminal = inventory.attach(container.plan.task, Wish::default()).await?.terminal;
+    let terminal = inventory.attach(container.plan.task, AttachOptions::default()).await?.terminal;
     // As with Docker, a container without a terminal accepts any size.
     terminal.map(|terminal| query.apply(&terminal)).transpose().map(|_| ().into_response())
 }

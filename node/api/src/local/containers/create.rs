@@ -42,7 +42,7 @@ impl Api {
         for (name, read_only) in requested.volumes_from() {
             let other = self.container(name).await?;
             // The mounts of a task include its secrets, and volumes that are removed with it.
-            other.standing.as_ref().ok_or_else(|| managed_by_service(&other, "mount the volumes of"))?;
+            other.standalone.as_ref().ok_or_else(|| managed_by_service(&other, "mount the volumes of"))?;
             let shared = other.plan.spec.mounts.into_iter().filter(|mount| mount.kind != MountKind::Tmpfs);
             mounts.extend(shared.map(|mount| Mount { read_only: mount.read_only || read_only, ..mount }));
         }

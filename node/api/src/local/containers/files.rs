@@ -13,7 +13,7 @@ use futures::{StreamExt, TryStreamExt};
 use rustix::fs::FileType;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use shoal_containers::driver::by_hand::{Change, PathStatus, Placing};
+use shoal_containers::driver::container_ops::{Change, CopyOptions, PathStatus};
 
 use crate::local::containers;
 use crate::server::query::is_true;
@@ -48,14 +48,14 @@ pub(crate) async fn archive(
     let task = containers::find(inventory.containers(false).await?, &name)?.plan.task;
     let missing =
         || ApiError::new(StatusCode::NOT_FOUND, format!("Could not find the file {path} in container {name}"));
-    let status = inventory.status(task, &path).await?.ok_or_else(missing)?;
+    let status = inventory.stat_path(task, &path).await?.ok_or_else(missing)?;
     let stat_header = [(PATH_STAT_HEADER, encode_path_stat(&status))];
     match *request.method() {
         Method::HEAD => Ok(stat_header.into_response()),
         Method::PUT => {
-            let options = Placing {
-                keeps_kinds: is_true(query.no_overwrite_dir_non_dir.as_deref()),
-                is_for_user: is_true(query.copy_uid_gid.as_deref()),
+            let options = CopyOptions {
+                no_overwrite_dir_non_dir: is_true(query.no_overwrite_dir_non_dir.as_deref()),
+                copy_uid_gid: is_true(query.copy_uid_gid.as_deref()),
             };
             let archive = request.into_body().into_data_stream().map_err(io::Error::other).boxed();
             inventory.copy_in(task, &path, archive, options).await?;

@@ -5,7 +5,7 @@ use axum::extract::{Query, State};
 use serde::Deserialize;
 use serde_json::Value;
 use shoal_containers::driver::inventory::{ContainerInfo, ContainerState, Inventory};
-use shoal_protocol::json::word;
+use shoal_protocol::json::variant_name;
 
 use super::find;
 use crate::server::filters::Filters;
@@ -101,8 +101,8 @@ fn matches_filters(container: &ContainerInfo, filters: &Filters) -> bool {
         && [&container.plan.name, &format!("/{}", container.plan.name)].iter().any(|name| filters.matches("name", name))
         && filters.any("status", |state| state == render::container_state(container))
         && filters.any("exited", |wanted| code.as_deref() == Some(wanted))
-        && filters.any("is-task", |wanted| is_true(Some(wanted)) == container.standing.is_none())
-        && filters.any("health", |wanted| container.health.as_ref().map_or("none".to_owned(), |health| word(&health.status)) == wanted)
+        && filters.any("is-task", |wanted| is_true(Some(wanted)) == container.standalone.is_none())
+        && filters.any("health", |wanted| container.health.as_ref().map_or("none".to_owned(), |health| variant_name(&health.status)) == wanted)
         && filters.any("network", |wanted| is_in_network(container, wanted))
         && filters.any("volume", |wanted| container.plan.spec.mounts.iter().any(|mount| mount.source == wanted || mount.target == wanted))
         && filters.labels("label", &container.plan.spec.labels)

@@ -20,7 +20,7 @@ impl Api {
     /// Pauses or unpauses a container.
     pub(crate) async fn set_paused(&self, container: &ContainerInfo, is_paused: bool) -> Result<(), ApiError> {
         let task = container.plan.task;
-        match container.standing {
+        match container.standalone {
             Some(_) => self.run_detached(|manager| async move { manager.pause(task, is_paused).await }).await,
             None => Ok(self.backend.inventory().await?.pause(task, is_paused).await?),
         }

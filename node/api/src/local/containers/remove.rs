@@ -30,7 +30,7 @@ pub(super) async fn remove(
     }
     let inventory = api.backend.inventory().await?;
     let container = containers::find(inventory.containers(false).await?, &name)?;
-    if container.standing.is_some() {
+    if container.standalone.is_some() {
         let [force, volumes] = [query.force, query.v].map(|value| is_true(value.as_deref()));
         api.remove_standalone(container.plan.task, force, volumes).await?;
         return Ok(StatusCode::NO_CONTENT);
@@ -59,7 +59,7 @@ impl Api {
     /// Removes a standalone container: with `force` also a running one, with `volumes` also its anonymous volumes.
     pub(crate) async fn remove_standalone(&self, task: TaskId, force: bool, volumes: bool) -> Result<(), ApiError> {
         if self.backend.container_manager().await.is_err_and(|error| error == ApiError::not_in_cluster()) {
-            return Ok(self.backend.inventory().await?.remove_left(task, volumes).await?);
+            return Ok(self.backend.inventory().await?.remove_unmanaged(task, volumes).await?);
         }
         self.run_detached(|manager| async move { manager.remove(task, force, volumes).await }).await
     }

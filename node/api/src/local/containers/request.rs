@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use shoal_containers::driver::keeper::{Endpoint, NewContainer, OwnSettings};
+use shoal_containers::driver::container_manager::{Endpoint, NewContainer, StandaloneSettings};
 use shoal_protocol::json::{self, Unsupported};
 use shoal_protocol::spec::container::{CAPABILITY_ALL, Dns, STDIN_ONCE};
 use shoal_protocol::spec::validate::validate_standalone;
@@ -157,7 +157,7 @@ impl CreateRequest {
     /// Returns a warning for each setting that is ignored because the container works without it.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let mut endpoints = self.networking.endpoints_config.values().flatten();
-        let has_mac = self.config.mac_address.is_given || endpoints.any(|endpoint| endpoint.mac_address.is_given);
+        let has_mac = self.config.mac_address.is_set || endpoints.any(|endpoint| endpoint.mac_address.is_set);
         let explicit = [(has_mac, "MacAddress"), (!self.config.domainname.is_empty(), "Domainname")];
         let ignored = explicit.into_iter().filter(|(is_given, _)| *is_given).map(|(_, name)| name);
         let ignored = ignored.chain(self.host.ignored(&self.raw_host_config));
@@ -248,7 +248,7 @@ impl CreateRequest {
         };
         let limits = host.limits();
         validate_standalone(&spec, &limits).map_err(|error| ApiError::invalid(error.to_string()))?;
-        let settings = OwnSettings {
+        let settings = StandaloneSettings {
             restart: host.restart().map_err(ApiError::invalid)?,
             removes_itself: host.auto_remove,
             is_privileged: host.privileged,
@@ -317,7 +317,7 @@ impl EndpointConfig {
     pub(crate) fn endpoint(&self, is_local: bool) -> Result<Endpoint, ApiError> {
         self.refuse_unsupported()?;
         let IpamConfig { ipv4, ipv6, .. } = &self.addresses;
-        if ipv6.is_given {
+        if ipv6.is_set {
             return Err(ApiError::unsupported_with_hint(
                 "choosing an IPv6 address",
                 "it is derived from the IPv4 address",
@@ -345,7 +345,7 @@ impl EndpointConfig {
             |what| Err(ApiError::invalid(format!("{what} is supported only for containers in user defined networks")));
         match self {
             _ if !self.aliases.is_empty() => only("network-scoped alias"),
-            _ if !self.addresses.ipv4.is_empty() || self.addresses.ipv6.is_given => only("user specified IP address"),
+            _ if !self.addresses.ipv4.is_empty() || self.addresses.ipv6.is_set => only("user specified IP address"),
             _ => self.refuse_unsupported(),
         }
     }
@@ -353,7 +353,7 @@ impl EndpointConfig {
     /// Rejects link-local addresses and driver options.
     fn refuse_unsupported(&self) -> Result<(), ApiError> {
         let given = [(self.addresses.link_local, "--link-local-ip"), (self.driver_opts, "--driver-opt")];
-        let flag = given.into_iter().find(|(setting, _)| setting.is_given);
+        let flag = given.into_iter().find(|(setting, _)| setting.is_set);
         flag.map_or(Ok(()), |(_, flag)| {
             Err(ApiError::unsupported_with_hint(flag, "it needs a node with Docker Engine"))
         })

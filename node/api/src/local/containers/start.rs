@@ -17,7 +17,7 @@ pub(super) async fn start(State(api): State<Api>, Path(name): Path<String>) -> R
     if matches!(container.state, ContainerState::Running { .. }) {
         return Ok(StatusCode::NOT_MODIFIED);
     }
-    let standalone = container.standing.as_ref().ok_or_else(|| managed_by_service(&container, "start"))?;
+    let standalone = container.standalone.as_ref().ok_or_else(|| managed_by_service(&container, "start"))?;
     for (attachment, _) in
         container.plan.attachments.iter().zip(&standalone.endpoints).filter(|(_, endpoint)| !endpoint.is_local)
     {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use serde::Deserialize;
+use shoal_containers::driver::container_manager::StopOptions;
 use shoal_containers::driver::inventory::ContainerState;
-use shoal_containers::driver::keeper::Stopping;
 
 use crate::local::containers;
 use crate::{Api, ApiError};
@@ -24,7 +24,7 @@ impl SignalQuery {
         self.signal.as_deref().filter(|signal| !signal.is_empty())
     }
 
-    fn stop_options(&self) -> Result<Stopping, ApiError> {
+    fn stop_options(&self) -> Result<StopOptions, ApiError> {
         let read = |text: &str| {
             let seconds: i64 = text
                 .parse()
@@ -32,7 +32,7 @@ impl SignalQuery {
             Ok::<_, ApiError>(u64::try_from(seconds).map_or(Duration::MAX, Duration::from_secs))
         };
         let grace = self.t.as_deref().filter(|text| !text.is_empty()).map(read).transpose()?;
-        Ok(Stopping { signal: self.signal().map(str::to_owned), grace })
+        Ok(StopOptions { signal: self.signal().map(str::to_owned), timeout: grace })
     }
 }
 
@@ -45,7 +45,7 @@ pub(super) async fn kill(
     let container = api.container(&name).await?;
     let task = container.plan.task;
     let signal = query.signal().unwrap_or("KILL").to_owned();
-    let sent = match container.standing {
+    let sent = match container.standalone {
         Some(_) => api.run_detached(|manager| async move { manager.kill(task, &signal).await }).await,
         None => api.backend.inventory().await?.signal(task, &signal).await.map_err(ApiError::from),
     };
@@ -64,11 +64,15 @@ pub(super) async fn stop(
     let container = api.container(&name).await?;
     let task = container.plan.task;
     let is_running = matches!(container.state, ContainerState::Running { .. });
-    let has_stopped = match container.standing {
+    let has_stopped = match container.standalone {
         Some(_) => api.run_detached(|manager| async move { manager.stop(task, &options).await }).await?,
-        None if is_running => {
-            api.backend.inventory().await?.end(task, options.signal.as_deref(), options.grace).await.map(|()| true)?
-        }
+        None if is_running => api
+            .backend
+            .inventory()
+            .await?
+            .stop(task, options.signal.as_deref(), options.timeout)
+            .await
+            .map(|()| true)?,
         None => false,
     };
     Ok(if has_stopped { StatusCode::NO_CONTENT } else { StatusCode::NOT_MODIFIED })
@@ -82,7 +86,7 @@ pub(super) async fn restart(
 ) -> Result<StatusCode, ApiError> {
     let options = query.stop_options()?;
     let container = api.container(&name).await?;
-    container.standing.as_ref().ok_or_else(|| containers::managed_by_service(&container, "restart"))?;
+    container.standalone.as_ref().ok_or_else(|| containers::managed_by_service(&container, "restart"))?;
     api.run_detached(|manager| async move { manager.restart(container.plan.task, &options).await }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -16,7 +16,7 @@ pub(super) async fn update(
 ) -> Result<Json<Value>, ApiError> {
     let container = api.container(&name).await?;
     let (update, warnings) = request::parse_update(&body)?;
-    container.standing.as_ref().ok_or_else(|| managed_by_service(&container, "update"))?;
+    container.standalone.as_ref().ok_or_else(|| managed_by_service(&container, "update"))?;
     api.run_detached(|manager| async move { manager.update(container.plan.task, update).await }).await?;
     Ok(Json(json!({"Warnings": warnings})))
 }
@@ -29,7 +29,7 @@ pub(super) async fn rename(
 ) -> Result<StatusCode, ApiError> {
     let container = api.container(&name).await?;
     let name = request::validate_name(&query.name)?;
-    container.standing.as_ref().ok_or_else(|| managed_by_service(&container, "rename"))?;
+    container.standalone.as_ref().ok_or_else(|| managed_by_service(&container, "rename"))?;
     if name == container.plan.name {
         return Err(ApiError::invalid("Renaming a container with the same name as its current name"));
     }

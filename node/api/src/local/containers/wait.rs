@@ -9,8 +9,8 @@ use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
 use serde::Deserialize;
 use serde_json::json;
+use shoal_containers::driver::container_manager::WaitCondition;
 use shoal_containers::driver::inventory::ContainerState;
-use shoal_containers::driver::keeper::Condition;
 
 use crate::local::containers;
 use crate::{Api, ApiError};
@@ -30,16 +30,16 @@ pub(super) async fn wait(
     let inventory = api.backend.inventory().await?;
     let container = containers::find(inventory.containers(false).await?, &name)?;
     let condition = match &*query.condition {
-        "" | "not-running" => Condition::NotRunning,
-        "next-exit" => Condition::NextExit,
-        "removed" => Condition::Removed,
+        "" | "not-running" => WaitCondition::NotRunning,
+        "next-exit" => WaitCondition::NextExit,
+        "removed" => WaitCondition::Removed,
         other => return Err(ApiError::invalid(format!("invalid condition: \"{other}\""))),
     };
     // The container of a task never restarts, so after its exit `next-exit` waits for its removal.
     let has_ended = matches!(container.state, ContainerState::Exited { .. });
     let task = container.plan.task;
-    let is_removed = condition == Condition::Removed || condition == Condition::NextExit && has_ended;
-    let waiting = match container.standing {
+    let is_removed = condition == WaitCondition::Removed || condition == WaitCondition::NextExit && has_ended;
+    let waiting = match container.standalone {
         Some(_) => api.container_manager().await?.wait(task, condition)?.map(Ok).boxed(),
         None => async move { inventory.wait(task, is_removed).await }.boxed(),
     };

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_with_all_the_programs_it_may_have_leaves_room_for_others() {
+    fn a_container_at_its_exec_limit_does_not_starve_others() {
         let mut instances = Instances::default();
         let now = Instant::now();
         let start = |instances: &mut Instances, number: usize, task: u128| {

@@ -116,7 +116,7 @@ fn ignore_state_conflict(error: ApiError) -> Result<bool, ApiError> {
 fn image_config_of(container: &ContainerInfo) -> Value {
     let mut settings = render::container(container)["Config"].take();
     let spec = &container.plan.spec;
-    if container.standing.is_none() {
+    if container.standalone.is_none() {
         settings["Env"] = container.env.iter().filter(|variable| !variable.starts_with("HOSTNAME=")).cloned().collect();
     }
     settings["Entrypoint"] = json!(Some(&spec.command).filter(|command| !command.is_empty()));

@@ -118,7 +118,7 @@ impl PullJob {
         let mut pull = self.inventory.pull(&name, self.auth.as_ref()).await?;
         loop {
             tokio::select! {
-                ended = &mut pull.end => break ended?,
+                ended = &mut pull.result => break ended?,
                 Ok(()) = pull.state.changed() => {}
             }
             let state = pull.state.borrow_and_update().clone();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_protocol::natural::sort_by_name;
+use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::spec::{Availability, LABEL_STACK, PortConfig, PublishMode};
 use shoal_protocol::time::human_duration;
 use shoal_protocol::token::Role;

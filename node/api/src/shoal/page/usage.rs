@@ -41,7 +41,7 @@ impl UsageSample {
     fn next(&self, counters: impl Iterator<Item = TaskUsage>) -> Self {
         let mut next = Self::default();
         for task in counters {
-            let cpus = self.counters.get(&task.id).and_then(|before| task.busy_since(before));
+            let cpus = self.counters.get(&task.id).and_then(|before| task.cpu_load_since(before));
             let usage = Usage { cpus, memory_bytes: task.memory_bytes.unwrap_or(0) };
             let sum = next.services.entry(task.service.clone()).or_default();
             sum.cpus = cpus.map(|cpus| cpus + sum.cpus.unwrap_or(0.0)).or(sum.cpus);

@@ -14,7 +14,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use shoal_containers::driver::volumes::VolumeSettings;
 use shoal_protocol::NodeId;
-use shoal_protocol::docker_api::{NodeVolumes, PlacedVolume};
+use shoal_protocol::docker_api::{NodeVolume, NodeVolumes};
 use shoal_protocol::token::Role;
 
 use super::peer_routes::progress_response;
@@ -138,7 +138,7 @@ impl Api {
         let volumes = self.backend.volumes().await?;
         let found = volumes.volumes(sizes).await?;
         let users = volumes.volume_users().await?;
-        let describe = |volume: shoal_containers::driver::volumes::VolumeInfo| PlacedVolume {
+        let describe = |volume: shoal_containers::driver::volumes::VolumeInfo| NodeVolume {
             users: users
                 .iter()
                 .filter(|user| !user.has_ended && user.volumes.contains(&volume.name))

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio_util::io::StreamReader;
 
 use super::peer_routes::{self, OfferResponse};
-use crate::error::read_refusal;
+use crate::error::read_error_message;
 use crate::{Api, ApiError};
 
 /// Upper bound on the lines of progress that wait for a client. Further lines are dropped, so that a slow client does
@@ -131,7 +131,7 @@ impl Api {
         let response = self.backend.forward(node, request).await?;
         match response.status() {
             status if status.is_success() => Ok(response),
-            status => Err(ApiError::new(status, read_refusal(response).await)),
+            status => Err(ApiError::new(status, read_error_message(response).await)),
         }
     }
 }
@@ -156,7 +156,7 @@ async fn relay_progress(
             return Err(ApiError::unavailable(format!("volume {}: {}", progress.volume, progress.error)));
         }
         // A slow client may miss steps on the way, but not the end.
-        if progress.is_over() {
+        if progress.is_finished() {
             let _ = lines.send(progress).await;
         } else {
             let _ = lines.try_send(progress);

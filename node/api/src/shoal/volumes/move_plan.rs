@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use shoal_control::{orchestrator, scheduler};
-use shoal_protocol::docker_api::{NodeVolumes, PlacedVolume};
+use shoal_protocol::docker_api::{NodeVolume, NodeVolumes};
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::templates::{TaskContext, volume_names};
 use shoal_protocol::spec::validate::read_template;
@@ -289,7 +289,7 @@ impl MovePlanner {
 }
 
 /// Describes a volume of a node so that people can tell it from another one of the same name.
-fn describe(node: &NodeVolumes, volume: &PlacedVolume) -> String {
+fn describe(node: &NodeVolumes, volume: &NodeVolume) -> String {
     let size = volume.size.map_or_else(|| "of unknown size".to_owned(), human_size);
     let written = match WallTime::parse(&volume.written_at) {
         Some(time) => format!("last written {} UTC", time.to_string()[..19].replace('T', " ")),
@@ -344,14 +344,14 @@ mod tests {
     fn two_volumes_of_one_name_can_be_told_apart() {
         let node = NodeVolumes { hostname: "n1".to_owned(), ..NodeVolumes::default() };
         let written = "2026-12-22T17:01:02.000000000Z".to_owned();
-        let used = PlacedVolume {
+        let used = NodeVolume {
             size: Some(47_300_000),
             written_at: written,
             users: vec!["db.1".to_owned()],
-            ..PlacedVolume::default()
+            ..NodeVolume::default()
         };
         assert_eq!(describe(&node, &used), "on n1 (47.3MB, last written 2026-12-22 17:01:02 UTC, used by db.1)");
-        let empty = PlacedVolume { size: Some(0), ..PlacedVolume::default() };
+        let empty = NodeVolume { size: Some(0), ..NodeVolume::default() };
         assert_eq!(describe(&node, &empty), "on n1 (0B, never written)");
     }
 }

@@ -124,7 +124,7 @@ pub(crate) fn progress_response(progress: watch::Receiver<MoveProgress>) -> Resp
             return None; // the job that moves the volume has ended
         }
         let now = progress.borrow_and_update().clone();
-        Some((progress_line(&now), (!now.is_over()).then_some((progress, false))))
+        Some((progress_line(&now), (!now.is_finished()).then_some((progress, false))))
     };
     Body::from_stream(stream::unfold(Some((progress, true)), next).boxed()).into_response()
 }
@@ -156,7 +156,7 @@ pub(crate) async fn hand_over(
     Path(ticket): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<StatusCode, ApiError> {
-    api.backend.volume_moves().await?.give(&ticket, require_peer(peer)?).await?;
+    api.backend.volume_moves().await?.hand_over(&ticket, require_peer(peer)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -167,7 +167,7 @@ pub(crate) async fn confirm(
     Path(ticket): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<StatusCode, ApiError> {
-    api.backend.volume_moves().await?.confirmed(&ticket, require_peer(peer)?)?;
+    api.backend.volume_moves().await?.handle_confirm(&ticket, require_peer(peer)?)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -177,6 +177,6 @@ pub(crate) async fn decline(
     Path(ticket): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<StatusCode, ApiError> {
-    api.backend.volume_moves().await?.declined(&ticket, require_peer(peer)?)?;
+    api.backend.volume_moves().await?.handle_decline(&ticket, require_peer(peer)?)?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_protocol::spec::node_loss::{PATIENCE_WITH_DATA, is_chosen};
+use shoal_protocol::spec::node_loss::{TIMEOUT_WITH_DATA, has_policy};
 use shoal_protocol::spec::{ModeKind, OnNodeLoss, ServiceSpec};
 use shoal_protocol::value::SlotTask;
 use shoal_protocol::{Level, NodeId, ServiceId};
@@ -20,7 +20,7 @@ impl Source<'_> {
     /// Returns the volumes that exist on several nodes, although a service writes to them as one shared volume.
     pub(super) fn copies(&self) -> BTreeMap<&str, Copies<'_>> {
         let is_cache =
-            |spec: &ServiceSpec| OnNodeLoss::in_force(&spec.labels, true).patience(true) == Some(Duration::ZERO);
+            |spec: &ServiceSpec| OnNodeLoss::effective(&spec.labels, true).timeout(true) == Some(Duration::ZERO);
         let specs =
             self.store.services().map(|(_, _, spec)| spec).filter(|spec| spec.shares_volumes() && !is_cache(spec));
         let written = specs.flat_map(ServiceSpec::common_mounts).filter(|mount| !mount.read_only);
@@ -78,7 +78,7 @@ impl Source<'_> {
             task.node.and_then(|node| self.store.report(node, task.id)).is_some_and(|report| report.keeps_data)
         };
         let moves =
-            |spec: &ServiceSpec| matches!(spec.mode.kind(), ModeKind::Replicated { .. }) && !is_chosen(&spec.labels);
+            |spec: &ServiceSpec| matches!(spec.mode.kind(), ModeKind::Replicated { .. }) && !has_policy(&spec.labels);
         let services =
             self.store.services().filter(|(id, _, spec)| moves(spec) && self.desired_tasks(*id).any(has_data));
         let names: BTreeSet<&str> = services.map(|(_, _, spec)| spec.name.as_str()).collect();
@@ -90,7 +90,7 @@ impl Source<'_> {
             format!(
                 "these services start without their data if their node is away for {} s: {names}{more}; {when}'shoal \
                  swarm update --on-node-loss wait' makes them wait",
-                PATIENCE_WITH_DATA.as_secs()
+                TIMEOUT_WITH_DATA.as_secs()
             )
         })
     }

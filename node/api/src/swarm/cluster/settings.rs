@@ -50,7 +50,11 @@ pub(super) fn apply(sent: &ClusterSpec, cluster: &ClusterObject) -> Result<Setti
 
 /// Returns the stored form of the settings that are only displayed.
 pub(super) fn to_json(shown: &ClusterSpec) -> String {
-    if *shown == ClusterSpec::of_swarm() { String::new() } else { serde_json::to_string(shown).unwrap_or_default() }
+    if *shown == ClusterSpec::swarm_default() {
+        String::new()
+    } else {
+        serde_json::to_string(shown).unwrap_or_default()
+    }
 }
 
 /// Returns an error in the form of Swarm's errors.

@@ -44,7 +44,7 @@ async fn start() -> (Server, RecordedRequests, tempfile::TempDir) {
     let listener = UnixListener::bind(&path).unwrap();
     tokio::spawn(async move { axum::serve(listener, routes).await });
     let address = format!("unix://{}", path.display()).parse().unwrap();
-    let server = Server::start(FakeBackend { engine: Some(Arc::new(Engine::new(address))), ..FakeBackend::new() });
+    let server = Server::start(FakeBackend { engine: Some(Arc::new(DockerProxy::new(address))), ..FakeBackend::new() });
     for spec in [r#"{"Name":"ov","Driver":"overlay","Attachable":true}"#, r#"{"Name":"no","Driver":"overlay"}"#] {
         assert_eq!(server.send(Method::POST, "/networks/create", spec).await.0, StatusCode::CREATED);
     }

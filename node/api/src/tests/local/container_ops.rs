@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use shoal_containers::driver::Exit;
-use shoal_containers::driver::by_hand::{Attached, ByHand, Change, PathStatus, Placing, Wish};
-use shoal_containers::driver::images::Files;
+use shoal_containers::driver::container_ops::{AttachOptions, Attached, Change, ContainerOps, CopyOptions, PathStatus};
+use shoal_containers::driver::images::TarStream;
 
 use super::{FakeInventory, server};
 use crate::tests::*;
 
 /// Rejects every change with an error that echoes its arguments.
 #[async_trait]
-impl ByHand for FakeInventory {
-    async fn status(&self, _: TaskId, path: &str) -> Result<Option<PathStatus>, DriverError> {
+impl ContainerOps for FakeInventory {
+    async fn stat_path(&self, _: TaskId, path: &str) -> Result<Option<PathStatus>, DriverError> {
         let name = "etc".to_owned();
         let link_target = String::new();
         Ok((path == "/etc").then_some(PathStatus {
@@ -24,19 +24,19 @@ impl ByHand for FakeInventory {
         }))
     }
 
-    async fn copy_out(&self, _: TaskId, path: &str) -> Result<Files, DriverError> {
+    async fn copy_out(&self, _: TaskId, path: &str) -> Result<TarStream, DriverError> {
         Err(DriverError::Refused(format!("out of {path}")))
     }
 
-    async fn copy_in(&self, _: TaskId, directory: &str, _: Files, how: Placing) -> Result<(), DriverError> {
-        Err(DriverError::Refused(format!("into {directory} {} {}", how.keeps_kinds, how.is_for_user)))
+    async fn copy_in(&self, _: TaskId, directory: &str, _: TarStream, how: CopyOptions) -> Result<(), DriverError> {
+        Err(DriverError::Refused(format!("into {directory} {} {}", how.no_overwrite_dir_non_dir, how.copy_uid_gid)))
     }
 
     async fn changes(&self, _: TaskId) -> Result<Vec<Change>, DriverError> {
         Ok(Vec::new())
     }
 
-    async fn export(&self, _: TaskId) -> Result<Files, DriverError> {
+    async fn export(&self, _: TaskId) -> Result<TarStream, DriverError> {
         Err(DriverError::Refused("export".to_owned()))
     }
 
@@ -44,7 +44,7 @@ impl ByHand for FakeInventory {
         Ok(())
     }
 
-    async fn attach(&self, _: TaskId, options: Wish) -> Result<Attached, DriverError> {
+    async fn attach(&self, _: TaskId, options: AttachOptions) -> Result<Attached, DriverError> {
         Err(DriverError::Refused(format!("{options:?}")))
     }
 
@@ -52,11 +52,11 @@ impl ByHand for FakeInventory {
         Err(DriverError::Invalid(format!("signal {signal}")))
     }
 
-    async fn end(&self, _: TaskId, signal: Option<&str>, grace: Option<Duration>) -> Result<(), DriverError> {
+    async fn stop(&self, _: TaskId, signal: Option<&str>, grace: Option<Duration>) -> Result<(), DriverError> {
         Err(DriverError::Refused(format!("end {signal:?} {:?}", grace.map(|grace| grace.as_secs().min(99)))))
     }
 
-    async fn remove_left(&self, task: TaskId, _: bool) -> Result<(), DriverError> {
+    async fn remove_unmanaged(&self, task: TaskId, _: bool) -> Result<(), DriverError> {
         Err(DriverError::NoSuchTask(task))
     }
 

@@ -1,6 +1,6 @@
 //! Tests of creating a cluster, of its settings, and of locked nodes.
 
-use crate::backend::GivenAddresses;
+use crate::backend::AddressOptions;
 use crate::tests::*;
 
 const TOKEN: &str = "SWMTKN-1-3u8f6v2rqpntv67eqm4oijkewd9iihknxlso2mt2n947fl3d0h-06fluu2cr03dmzmelj576bzh1";
@@ -27,7 +27,7 @@ async fn init_passes_its_options_to_the_backend() {
     let usual = ClusterSettings { pools: vec!["10.0.0.0/8".parse().unwrap()], ..ClusterSettings::default() };
     let locked = ClusterSettings { auto_lock: true, ..usual.clone() };
     let reported =
-        |listen: &str, advertise: &str| GivenAddresses { listen: listen.to_owned(), advertise: advertise.to_owned() };
+        |listen: &str, advertise: &str| AddressOptions { listen: listen.to_owned(), advertise: advertise.to_owned() };
     let shown = |text: &str| text.to_owned();
     for (body, settings, availability, addresses, is_shown) in [
         (plain, ClusterSettings::default(), Availability::Active, reported("0.0.0.0:2377", ""), shown("")),
@@ -50,7 +50,7 @@ async fn init_passes_its_options_to_the_backend() {
         );
         assert_eq!(
             initialized,
-            Founding { settings, availability, addresses, shown: initialized.shown.clone() },
+            InitOptions { settings, availability, addresses, shown: initialized.shown.clone() },
             "{body}"
         );
     }
@@ -101,9 +101,13 @@ async fn settings_are_changed_and_shown() {
     let unlock = "/swarm/update?version=3&rotateManagerUnlockKey=true";
     assert_eq!(server.send(Method::POST, unlock, swarm["Spec"].to_string()).await.0, StatusCode::OK);
     let settings = ClusterSettings { task_history: 3, auto_lock: true, ..Default::default() };
-    let changed = Rotation { settings: Some(settings.clone()), ..Rotation::default() };
-    let rotated = Rotation { unlock_key: true, ..Rotation::default() };
-    assert_eq!(*server.fake.rotations.lock(), [Rotation::default(), changed, rotated], "what was read changes nothing");
+    let changed = ClusterUpdate { settings: Some(settings.clone()), ..ClusterUpdate::default() };
+    let rotated = ClusterUpdate { unlock_key: true, ..ClusterUpdate::default() };
+    assert_eq!(
+        *server.fake.rotations.lock(),
+        [ClusterUpdate::default(), changed, rotated],
+        "what was read changes nothing"
+    );
 
     assert_eq!(server.get("/swarm/unlockkey").await, json!({"UnlockKey": ""}));
     let settings = ClusterSettings { pools: vec!["10.20.0.0/16".parse().unwrap()], pool_prefix: 26, ..settings };

@@ -51,7 +51,7 @@ async fn networks_are_shown_as_docker_shows_them() {
 async fn networks_with_ipv6_show_its_addresses() {
     let server = Server::start(FakeBackend::new());
     let id = create(&server, r#"{"Name":"derived","Driver":"overlay","EnableIPv6":true}"#).await;
-    let subnet = Ipv6Subnet::of_network(id.parse().unwrap());
+    let subnet = Ipv6Subnet::default_for(id.parse().unwrap());
     let shown = server.get("/networks/derived").await;
     assert_eq!((&shown["EnableIPv6"], &shown["IPAM"]["Config"][1]["Subnet"]), (&json!(true), &json!(subnet)));
     let named = r#"{"Name":"named","Driver":"overlay","EnableIPv6":true,

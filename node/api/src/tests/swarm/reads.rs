@@ -1,6 +1,6 @@
 //! Tests that reads return the fields that Docker's clients were seen to use, with the values that they expect.
 
-use shoal_containers::logged::Logged;
+use shoal_containers::log_capture::LogCapture;
 
 use crate::tests::*;
 
@@ -305,7 +305,7 @@ async fn metrics_reflect_the_cluster_state() {
 
 #[tokio::test]
 async fn a_request_is_found_in_the_log_by_its_number() {
-    let logged = Logged::capture();
+    let logged = LogCapture::capture();
     let server = Server::start(FakeBackend::new());
     server.get("/v1.41/services?filters=%7B%7D").await;
     server.expect_error(Method::GET, "/nodes/nosuch", "").await;

@@ -149,10 +149,10 @@ async fn tokens_are_shown_to_managers_and_rotated() {
     let mut wanted = swarm["Spec"].clone();
     wanted["CAConfig"]["ForceRotate"] = 1.into();
     assert_eq!(server.send(Method::POST, "/swarm/update?version=3", wanted.to_string()).await.0, StatusCode::OK);
-    let tokens = Rotation { tokens: vec![Role::Worker], ..Rotation::default() };
+    let tokens = ClusterUpdate { tokens: vec![Role::Worker], ..ClusterUpdate::default() };
     let mut rotations = server.fake.rotations.lock();
     assert!(rotations[1].shown.take().is_some_and(|shown| shown.contains("\"ForceRotate\":1")), "{rotations:?}");
-    assert_eq!(*rotations, [tokens, Rotation { keys: true, ..Rotation::default() }]);
+    assert_eq!(*rotations, [tokens, ClusterUpdate { keys: true, ..ClusterUpdate::default() }]);
 }
 
 #[tokio::test]

@@ -9,8 +9,8 @@ use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::driver::by_hand::{Attached, Wish};
-use crate::driver::exec::End;
+use crate::driver::container_ops::{AttachOptions, Attached};
+use crate::driver::exec::StdioStream;
 use crate::embedded::bundle::BundleDir;
 use crate::embedded::process::fd_passing;
 use crate::embedded::supervisor::stdio::console::{AttachReply, MESSAGE_BYTES_MAX, socket_path};
@@ -19,14 +19,14 @@ use crate::embedded::supervisor::stdio::console::{AttachReply, MESSAGE_BYTES_MAX
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client that waits for a container to start: its options, and the channel for the socket to the supervisor.
-pub(crate) type PendingAttach = (Wish, oneshot::Sender<UnixStream>);
+pub(crate) type PendingAttach = (AttachOptions, oneshot::Sender<UnixStream>);
 
-pub(crate) async fn connect(directory: &BundleDir, options: Wish) -> io::Result<Attached> {
+pub(crate) async fn connect(directory: &BundleDir, options: AttachOptions) -> io::Result<Attached> {
     read_reply(send_request(directory, options).await?).await
 }
 
 /// Sends an attach request. A supervisor that has not started its container yet replies before it reads any output.
-pub(crate) async fn send_request(directory: &BundleDir, options: Wish) -> io::Result<UnixStream> {
+pub(crate) async fn send_request(directory: &BundleDir, options: AttachOptions) -> io::Result<UnixStream> {
     let directory = File::open(&directory.0)?;
     let mut socket = UnixStream::connect(socket_path(&directory)).await?;
     socket.write_all(&serde_json::to_vec(&options)?).await?;
@@ -42,6 +42,6 @@ pub(crate) async fn read_reply(socket: UnixStream) -> io::Result<Attached> {
     let mut files = files.into_iter();
     let [stdin, stdout, stderr, terminal] =
         [stdin, stdout, stderr, terminal].map(|is_granted| if is_granted { files.next() } else { None });
-    let end = |file: Option<_>| file.map(End::new).transpose();
+    let end = |file: Option<_>| file.map(StdioStream::new).transpose();
     Ok(Attached { stdin: end(stdin)?, stdout: end(stdout)?, stderr: end(stderr)?, terminal, since })
 }

@@ -16,7 +16,7 @@ use shoal_images::archive::{Destination, decompress, pack_directory, pack_entry,
 use shoal_protocol::WallTime;
 
 use crate::driver::DriverError;
-use crate::driver::by_hand::{PathStatus, Placing};
+use crate::driver::container_ops::{CopyOptions, PathStatus};
 use crate::embedded::bundle::Bundle;
 use crate::embedded::error::failed;
 use crate::embedded::prepare::resolve::clean_path;
@@ -93,7 +93,7 @@ pub(crate) fn read(
     bundle: &Bundle,
     path: &str,
     archive: impl Read,
-    options: Placing,
+    options: CopyOptions,
 ) -> Result<(), DriverError> {
     let below = clean_path(path);
     let directory = match root.resolve(&below, DIRECTORY) {
@@ -103,12 +103,12 @@ pub(crate) fn read(
     if fstatvfs(&directory).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY)) {
         return Err(DriverError::Invalid(format!("{path} is marked read-only in the container")));
     }
-    let user = (options.is_for_user && !bundle.user.is_empty()).then(|| root.user(&bundle.user, &[]));
+    let user = (options.copy_uid_gid && !bundle.user.is_empty()).then(|| root.user(&bundle.user, &[]));
     let user = user.transpose().map_err(|error| DriverError::Invalid(error.to_string()))?;
     let destination = Destination {
-        below: below.into_os_string().into_vec(),
+        directory: below.into_os_string().into_vec(),
         owner: user.map(|user| (Uid::from_raw(user.uid), Gid::from_raw(user.gid))),
-        keeps_kinds: options.keeps_kinds,
+        no_overwrite_dir_non_dir: options.no_overwrite_dir_non_dir,
     };
     let root = root.resolve("/", DIRECTORY).map_err(failed("failed to open the root file system"))?;
     let unpacked = decompress(archive).map_err(ImageError::archive);

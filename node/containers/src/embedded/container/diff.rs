@@ -12,7 +12,7 @@ use rustix::fs::{AtFlags, Dir, FileType, Stat, statat};
 
 use shoal_images::archive::{is_gone, open_beneath, pack_directory, pack_layer};
 
-use crate::driver::by_hand::{Change, ChangeKind};
+use crate::driver::container_ops::{Change, ChangeKind};
 use crate::embedded::bundle::{Bundle, BundleDir};
 use crate::embedded::supervisor::rootfs::access::{current_files, image_files, is_init_layer_path};
 

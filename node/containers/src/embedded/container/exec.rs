@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::launch::START_TIMEOUT;
 use super::lifecycle::{RunState, read_state};
 use crate::driver::DriverError;
-use crate::driver::exec::{End, ExecReply, Launched, Program, REPLY_BYTES_MAX};
+use crate::driver::exec::{ExecProcess, ExecReply, Program, REPLY_BYTES_MAX, StdioStream};
 use crate::embedded::error::failed;
 use crate::embedded::process::{fd_passing, sealed_exe};
 use crate::embedded::supervisor::exec::SUBCOMMAND;
@@ -25,7 +25,7 @@ use crate::embedded::{EmbeddedDriver, cgroup};
 const UNKNOWN_CODE: i32 = 137;
 
 impl EmbeddedDriver {
-    pub(crate) async fn exec_in_container(&self, task: TaskId, program: &Program) -> Result<Launched, DriverError> {
+    pub(crate) async fn exec_in_container(&self, task: TaskId, program: &Program) -> Result<ExecProcess, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
         if !matches!(
             read_state(&directory).map_err(failed("failed to read the container's state"))?,
@@ -80,17 +80,18 @@ async fn handshake(socket: std::os::unix::net::UnixStream, program: &Program) ->
     Ok((serde_json::from_slice(&text[..count])?, streams))
 }
 
-fn launched(pid: u32, streams: Vec<OwnedFd>, program: &Program, mut child: Child) -> io::Result<Launched> {
+fn launched(pid: u32, streams: Vec<OwnedFd>, program: &Program, mut child: Child) -> io::Result<ExecProcess> {
     let mut streams = streams.into_iter();
-    let mut next = |is_wanted: bool| if is_wanted { streams.next().map(End::new).transpose() } else { Ok(None) };
+    let mut next =
+        |is_wanted: bool| if is_wanted { streams.next().map(StdioStream::new).transpose() } else { Ok(None) };
     let (stdin, stdout, stderr, terminal);
     if program.terminal.is_some() {
         terminal = streams.next();
-        let clone = || terminal.as_ref().map(|end| End::new(end.try_clone()?)).transpose();
+        let clone = || terminal.as_ref().map(|end| StdioStream::new(end.try_clone()?)).transpose();
         (stdin, stdout, stderr) = (if program.stdin { clone()? } else { None }, clone()?, None);
     } else {
         (stdin, stdout, stderr, terminal) = (next(program.stdin)?, next(program.stdout)?, next(program.stderr)?, None);
     }
     let ended = async move { child.wait().await.ok().and_then(|status| status.code()).unwrap_or(UNKNOWN_CODE) };
-    Ok(Launched { pid, stdin, stdout, stderr, terminal, ended: ended.boxed() })
+    Ok(ExecProcess { pid, stdin, stdout, stderr, terminal, exit_code: ended.boxed() })
 }

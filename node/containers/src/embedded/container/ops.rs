@@ -1,16 +1,16 @@
-//! Implements [`ByHand`]: `cp`, `diff`, `export`, `attach`, `kill`, `pause`, `stop` and `wait` for one container.
+//! Implements [`ContainerOps`]: `cp`, `diff`, `export`, `attach`, `kill`, `pause`, `stop` and `wait` for one container.
 
 use std::io;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use shoal_images::archive::{Files, blocking_reader, stream_from_writer};
+use shoal_images::archive::{TarStream, blocking_reader, stream_from_writer};
 use shoal_protocol::TaskId;
 
 use super::lifecycle::{self, KILLED_CODE, RunState, read_state};
 use super::{attach, copy, diff};
-use crate::driver::by_hand::{Attached, ByHand, Change, PathStatus, Placing, Wish};
-use crate::driver::keeper::Standing;
+use crate::driver::container_manager::StandaloneRecord;
+use crate::driver::container_ops::{AttachOptions, Attached, Change, ContainerOps, CopyOptions, PathStatus};
 use crate::driver::volumes::Volumes;
 use crate::driver::{DriverError, Exit};
 use crate::embedded::bundle::{Bundle, BundleDir, ProcessState};
@@ -27,13 +27,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SUPERVISOR_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[async_trait]
-impl ByHand for Storage {
-    async fn status(&self, task: TaskId, path: &str) -> Result<Option<PathStatus>, DriverError> {
+impl ContainerOps for Storage {
+    async fn stat_path(&self, task: TaskId, path: &str) -> Result<Option<PathStatus>, DriverError> {
         let path = path.to_owned();
         in_root(self.bundle(task)?, move |root, _| copy::status(root, &path)).await
     }
 
-    async fn copy_out(&self, task: TaskId, path: &str) -> Result<Files, DriverError> {
+    async fn copy_out(&self, task: TaskId, path: &str) -> Result<TarStream, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
         let path = path.to_owned();
         Ok(stream_from_writer(move |out| {
@@ -45,8 +45,8 @@ impl ByHand for Storage {
         &self,
         task: TaskId,
         directory: &str,
-        archive: Files,
-        options: Placing,
+        archive: TarStream,
+        options: CopyOptions,
     ) -> Result<(), DriverError> {
         let container = self.bundle(task)?;
         let path = directory.to_owned();
@@ -63,12 +63,12 @@ impl ByHand for Storage {
         blocking("failed to compare the container's files", move || diff::list(&directory, &bundle)).await
     }
 
-    async fn export(&self, task: TaskId) -> Result<Files, DriverError> {
+    async fn export(&self, task: TaskId) -> Result<TarStream, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
         Ok(stream_from_writer(move |out| diff::write_all(&directory, &bundle, out)))
     }
 
-    async fn attach(&self, task: TaskId, options: Wish) -> Result<Attached, DriverError> {
+    async fn attach(&self, task: TaskId, options: AttachOptions) -> Result<Attached, DriverError> {
         let container = self.bundle(task)?;
         let state = require_running(&container)?;
         let what = "failed to attach to the container";
@@ -109,7 +109,7 @@ impl ByHand for Storage {
         }
     }
 
-    async fn end(&self, task: TaskId, signal: Option<&str>, timeout: Option<Duration>) -> Result<(), DriverError> {
+    async fn stop(&self, task: TaskId, signal: Option<&str>, timeout: Option<Duration>) -> Result<(), DriverError> {
         let (directory, mut bundle) = self.bundle(task)?;
         bundle.stop_signal = signal.map_or(Ok(bundle.stop_signal), signal_number)?;
         bundle.plan.stop_grace = timeout.unwrap_or(bundle.plan.stop_grace);
@@ -124,7 +124,7 @@ impl ByHand for Storage {
             .map_err(failed("failed to stop container"))?
     }
 
-    async fn remove_left(&self, task: TaskId, volumes: bool) -> Result<(), DriverError> {
+    async fn remove_unmanaged(&self, task: TaskId, volumes: bool) -> Result<(), DriverError> {
         let container = self.bundle(task)?;
         // Leaving a cluster stops all containers. If this one runs, the daemon is shutting down and the container
         // outlives it.
@@ -165,7 +165,7 @@ impl ByHand for Storage {
 
 impl Storage {
     /// Removes the anonymous volumes of a removed container, on request or if it was created with `--rm`.
-    pub(crate) async fn remove_anonymous_volumes(&self, record: &Standing, is_requested: bool) {
+    pub(crate) async fn remove_anonymous_volumes(&self, record: &StandaloneRecord, is_requested: bool) {
         for volume in record.anonymous.iter().filter(|_| is_requested || record.settings.removes_itself) {
             // A volume that another container uses stays.
             if let Err(error) = self.remove_volume(volume).await {

@@ -29,7 +29,7 @@ impl EmbeddedDriver {
         let (total_ns, processors) = counters::host_cpu_time(&fs::read_to_string("/proc/stat").map_err(failed(what))?);
         stats.cpu_stats.system_cpu_usage = Some(total_ns);
         stats.cpu_stats.online_cpus = Some(processors);
-        let machine_memory = Capacity::of_machine().map_err(failed(what))?.memory_bytes;
+        let machine_memory = Capacity::of_host().map_err(failed(what))?.memory_bytes;
         let memory = &mut stats.memory_stats;
         memory.limit = memory.usage.map(|_| memory.limit.unwrap_or(machine_memory).min(machine_memory));
         if bundle.plan.network != NodeNetwork::Host {

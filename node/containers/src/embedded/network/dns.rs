@@ -3,7 +3,7 @@
 
 use std::io;
 
-use shoal_network::overlay::answer_outsider;
+use shoal_network::overlay::start_dns_forwarder;
 
 use crate::embedded::bundle::{Bundle, BundleDir};
 use crate::embedded::process::ProcessId;
@@ -16,7 +16,7 @@ pub async fn serve(directory: &BundleDir, bundle: &Bundle, pid: u32) -> io::Resu
         return Ok(());
     }
     let supervisor = ProcessId::from_pid(pid)?;
-    let server = answer_outsider(pid).await?;
+    let server = start_dns_forwarder(pid).await?;
     tokio::spawn(async move {
         if let Err(error) = supervisor.exited().await {
             tracing::warn!(%error, "failed to wait for a container to exit; stopping its DNS server");

@@ -25,12 +25,12 @@ use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo};
 use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteScope, RouteType};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{IpVersion, RouteMessageBuilder};
-use shoal_network::kernel::{EEXIST, ESRCH, has_ipv6, name_of_link, nft, unless};
-use shoal_network::rule_changes::RuleChanges;
+use shoal_network::kernel::{EEXIST, ESRCH, has_ipv6, ignore_errno, name_of_link, nft};
+use shoal_network::netlink_monitor::NetlinkMonitor;
 use shoal_protocol::subnet::Subnet;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Addresses, NODE_PREFIX, Network, bridge_name, firewall, table_name};
+use super::{AddressPool, NODE_PREFIX, Network, bridge_name, firewall, table_name};
 
 /// The kernel's setting for forwarding packets between networks.
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
@@ -83,7 +83,7 @@ impl Network {
         };
         let isolate = async {
             let rule = self.handle.rule().add().v4().input_interface("lo".to_owned()).table_id(HOST_ONLY_TABLE);
-            unless(EEXIST, rule.priority(HOST_ONLY_TABLE).action(RuleAction::ToTable).execute().await)?;
+            ignore_errno(EEXIST, rule.priority(HOST_ONLY_TABLE).action(RuleAction::ToTable).execute().await)?;
             self.move_route(MAIN_TABLE, HOST_ONLY_TABLE).await
         };
         let both = |other| {
@@ -95,10 +95,10 @@ impl Network {
 
     /// Restores the rules whenever another program removes them, for example by reloading the firewall. Stops when the
     /// network is dropped.
-    pub(crate) fn keep_rules(network: &Arc<Self>) {
+    pub(crate) fn spawn_rule_repair(network: &Arc<Self>) {
         let network = Arc::downgrade(network);
-        let mut rules = RuleChanges::of_packet_rules();
-        let mut routing = RuleChanges::of_routing();
+        let mut rules = NetlinkMonitor::nftables();
+        let mut routing = NetlinkMonitor::routes();
         tokio::spawn(async move {
             let mut due = Instant::now() + CHECK_INTERVAL;
             let mut is_healthy = true;
@@ -133,7 +133,7 @@ impl Network {
             failure.map(|error| format!("containers of this node may be cut off, or open to other machines: {error}"));
         let is_healthy = failure.is_none();
         let failure = if is_healthy { firewall::find_problem().await } else { failure };
-        if let Some(failure) = failure.as_ref().filter(|failure| self.cut_off().as_ref() != Some(*failure)) {
+        if let Some(failure) = failure.as_ref().filter(|failure| self.egress_problem().as_ref() != Some(*failure)) {
             tracing::warn!("{failure}");
         }
         self.set_egress_problem(failure);
@@ -160,8 +160,8 @@ impl Network {
     /// may remove the route.
     async fn add_return_route(&self) -> io::Result<()> {
         let rule = self.handle.rule().add().v4().fw_mark(REPLY_MARK).table_id(REPLY_MARK).priority(REPLY_MARK);
-        unless(EEXIST, rule.action(RuleAction::ToTable).execute().await)?;
-        unless(EEXIST, self.handle.route().add(return_route()).execute().await)
+        ignore_errno(EEXIST, rule.action(RuleAction::ToTable).execute().await)?;
+        ignore_errno(EEXIST, self.handle.route().add(return_route()).execute().await)
     }
 
     /// Removes what [`Network::add_return_route`] has set up.
@@ -242,14 +242,14 @@ impl Network {
             RouteMessageBuilder::<Ipv4Addr>::new()
                 .destination_prefix(self.subnet.host(0), NODE_PREFIX)
                 .output_interface(self.bridge)
-                .pref_source(self.subnet.host(Addresses::GATEWAY))
+                .pref_source(self.subnet.host(AddressPool::GATEWAY))
                 .scope(RouteScope::Link)
                 .protocol(RouteProtocol::Kernel)
                 .table_id(table)
                 .build()
         };
-        unless(EEXIST, self.handle.route().add(route(to)).execute().await)?;
-        unless(ESRCH, self.handle.route().del(route(from)).execute().await)
+        ignore_errno(EEXIST, self.handle.route().add(route(to)).execute().await)?;
+        ignore_errno(ESRCH, self.handle.route().del(route(from)).execute().await)
     }
 }
 

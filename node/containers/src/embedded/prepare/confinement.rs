@@ -56,7 +56,7 @@ impl Confinement {
     pub fn apply(&self, bundle: Bundle) -> Bundle {
         let spec = &bundle.plan.spec;
         let is_unconfined = capabilities::granted(spec, false).contains(&"CAP_SYS_ADMIN")
-            || spec.privileges.is_some_and(|privileges| privileges.is_without_app_armor());
+            || spec.privileges.is_some_and(|privileges| privileges.is_app_armor_disabled());
         let profile = self.profile.clone().filter(|_| !is_unconfined);
         Bundle { profile, processes: self.processes, ..bundle }
     }

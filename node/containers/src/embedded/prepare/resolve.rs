@@ -14,13 +14,13 @@ use shoal_protocol::subnet::Subnet;
 
 use super::settings;
 use crate::driver::DriverError;
-use crate::driver::lookup::PATH_DEFAULT;
+use crate::driver::path_lookup::PATH_DEFAULT;
 use crate::embedded::bundle::Bundle;
 use crate::embedded::cgroup::node_group;
 use crate::embedded::clock::wall_now;
 use crate::embedded::config::EmbeddedConfig;
+use crate::embedded::network::ipam::AddressPool;
 use crate::embedded::process::parse_signal;
-use crate::embedded::subnet::Addresses;
 use crate::embedded::volumes;
 
 /// Upper bound on a host name in bytes, set by the kernel.
@@ -95,9 +95,9 @@ pub fn resolve(
         init: settings::init(&plan)?,
         log: settings::log_limits(plan.log_driver.as_ref())?,
         stop_signal: stop_signal(&plan.spec.stop_signal, defaults.stop_signal.as_deref())?,
-        is_behind_router: !plan.attachments.is_empty() && config.overlay.leads_out(),
+        is_behind_router: !plan.attachments.is_empty() && config.overlay.has_router_egress(),
         address: Ipv4Addr::UNSPECIFIED,
-        gateway: subnet.host(Addresses::GATEWAY),
+        gateway: subnet.host(AddressPool::GATEWAY),
         prefix: subnet.prefix(),
         cgroup: format!("{}/{}", node_group(config.node), plan.task),
         profile: None,

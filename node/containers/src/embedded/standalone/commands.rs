@@ -12,8 +12,10 @@ use tokio::sync::oneshot;
 
 use super::state_machine::{Event, is_stop};
 use super::{CLOSING, Container};
-use crate::driver::by_hand::{Attached, ByHand, Wish};
-use crate::driver::keeper::{Condition, Keeper, LocalNetwork, Move, NewContainer, Stopping, Surroundings, Update};
+use crate::driver::container_manager::{
+    ContainerManager, DaemonHooks, LocalNetwork, NetworkChange, NewContainer, StopOptions, Update, WaitCondition,
+};
+use crate::driver::container_ops::{AttachOptions, Attached, ContainerOps};
 use crate::driver::{DriverError, Exit};
 use crate::embedded::EmbeddedDriver;
 use crate::embedded::bundle::{Bundle, ProcessState};
@@ -26,8 +28,8 @@ use crate::embedded::error::blocking;
 const PENDING_ATTACHES_MAX: usize = 16;
 
 #[async_trait]
-impl Keeper for EmbeddedDriver {
-    fn serve(self: Arc<Self>, hooks: Surroundings) -> BoxFuture<'static, ()> {
+impl ContainerManager for EmbeddedDriver {
+    fn serve(self: Arc<Self>, hooks: DaemonHooks) -> BoxFuture<'static, ()> {
         self.watch_all(hooks).boxed()
     }
 
@@ -43,11 +45,11 @@ impl Keeper for EmbeddedDriver {
         Ok(!was_running)
     }
 
-    async fn stop(&self, task: TaskId, options: &Stopping) -> Result<bool, DriverError> {
+    async fn stop(&self, task: TaskId, options: &StopOptions) -> Result<bool, DriverError> {
         let container = self.standalone.get(task)?;
         let mut bundle = Bundle::clone(&container.bundle());
         bundle.stop_signal = options.signal.as_deref().map_or(Ok(bundle.stop_signal), signal_number)?;
-        bundle.plan.stop_grace = options.grace.unwrap_or(bundle.plan.stop_grace);
+        bundle.plan.stop_grace = options.timeout.unwrap_or(bundle.plan.stop_grace);
         let Some(state) = self.begin_stop(&container).await? else { return Ok(false) };
         self.standalone.emit_event(&container, "kill", &[("signal", bundle.stop_signal.to_string())]);
         // The container's lock is not held, so that `kill` works during the stop timeout.
@@ -57,12 +59,12 @@ impl Keeper for EmbeddedDriver {
         Ok(true)
     }
 
-    async fn restart(&self, task: TaskId, options: &Stopping) -> Result<(), DriverError> {
+    async fn restart(&self, task: TaskId, options: &StopOptions) -> Result<(), DriverError> {
         let container = self.standalone.get(task)?;
         container.report(Event::RestartBegan);
         let restarted = async {
-            Keeper::stop(self, task, options).await?;
-            Keeper::start(self, task).await
+            ContainerManager::stop(self, task, options).await?;
+            ContainerManager::start(self, task).await
         }
         .await;
         container.report(Event::RestartEnded);
@@ -134,7 +136,7 @@ impl Keeper for EmbeddedDriver {
         self.rename_container(&*self.standalone.get(task)?, name).await
     }
 
-    fn wait(&self, task: TaskId, condition: Condition) -> Result<BoxFuture<'static, Exit>, DriverError> {
+    fn wait(&self, task: TaskId, condition: WaitCondition) -> Result<BoxFuture<'static, Exit>, DriverError> {
         let mut machine = self.standalone.get(task)?.machine.subscribe();
         let before = machine.borrow().clone();
         let wait = async move {
@@ -144,7 +146,11 @@ impl Keeper for EmbeddedDriver {
         Ok(wait.boxed())
     }
 
-    async fn attach(&self, task: TaskId, options: Wish) -> Result<BoxFuture<'static, Option<Attached>>, DriverError> {
+    async fn attach(
+        &self,
+        task: TaskId,
+        options: AttachOptions,
+    ) -> Result<BoxFuture<'static, Option<Attached>>, DriverError> {
         let container = self.standalone.get(task)?;
         let mut locked = container.lock().await?;
         self.standalone.emit_event(&container, "attach", &[]);
@@ -164,7 +170,7 @@ impl Keeper for EmbeddedDriver {
         Ok(async move { attach::read_reply(socket.await.ok()?).await.ok() }.boxed())
     }
 
-    async fn rewire(&self, task: TaskId, change: Move) -> Result<(), DriverError> {
+    async fn update_networks(&self, task: TaskId, change: NetworkChange) -> Result<(), DriverError> {
         self.change_networks(&*self.standalone.get(task)?, change).await
     }
 

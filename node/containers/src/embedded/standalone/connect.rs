@@ -14,7 +14,7 @@ use shoal_protocol::{ObjectId, TaskId};
 use super::Container;
 use super::endpoints::{cluster_view, endpoints, free_interface, retain, update_routing};
 use crate::driver::DriverError;
-use crate::driver::keeper::{Endpoint, LocalEvent, Move, Standing};
+use crate::driver::container_manager::{Endpoint, LocalEvent, NetworkChange, StandaloneRecord};
 use crate::driver::standalone::StandaloneContainers;
 use crate::embedded::EmbeddedDriver;
 use crate::embedded::bundle::Bundle;
@@ -24,7 +24,11 @@ use crate::embedded::network::dns;
 use crate::embedded::supervisor::network::etc_files;
 
 impl EmbeddedDriver {
-    pub(super) async fn change_networks(&self, container: &Container, change: Move) -> Result<(), DriverError> {
+    pub(super) async fn change_networks(
+        &self,
+        container: &Container,
+        change: NetworkChange,
+    ) -> Result<(), DriverError> {
         let locked = self.lock_and_observe(container).await?;
         let pid = locked.processes.as_ref().map(|processes| processes.container.pid);
         let bundle = container.bundle();
@@ -33,15 +37,15 @@ impl EmbeddedDriver {
             return Err(DriverError::Invalid(format!("a container in the network {mode} cannot be in another one")));
         }
         match change {
-            Move::Join(joined) => self.join(container, *joined, pid).await,
-            Move::Leave(network) => self.leave(container, network, pid).await,
-            Move::Bridge(_) if pid.is_some() => {
+            NetworkChange::Connect(joined) => self.join(container, *joined, pid).await,
+            NetworkChange::Disconnect(network) => self.leave(container, network, pid).await,
+            NetworkChange::Bridge(_) if pid.is_some() => {
                 let text =
                     format!("stop the container {} before it joins or leaves the network bridge", bundle.plan.name);
                 Err(DriverError::Refused(text))
             }
-            Move::Bridge(has_bridge) => {
-                let change = |bundle: &mut Bundle, record: &mut Standing| {
+            NetworkChange::Bridge(has_bridge) => {
+                let change = |bundle: &mut Bundle, record: &mut StandaloneRecord| {
                     record.settings.has_bridge = has_bridge;
                     update_routing(bundle, record);
                 };
@@ -71,7 +75,7 @@ impl EmbeddedDriver {
             endpoint.interface = free_interface(&before);
         }
         let event = network_event(&before, (&attachment, &endpoint), "connect");
-        let add = |bundle: &mut Bundle, record: &mut Standing| {
+        let add = |bundle: &mut Bundle, record: &mut StandaloneRecord| {
             // An attachment to a local network of the same name is stale: that network was removed.
             retain(bundle, record, |existing, membership| !membership.is_local || existing.name != attachment.name);
             bundle.plan.attachments.push(attachment);

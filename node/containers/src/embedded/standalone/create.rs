@@ -12,8 +12,8 @@ use super::Container;
 use super::endpoints::{SHORT_ID_LENGTH, update_routing};
 use super::state_machine::Event;
 use crate::driver::DriverError;
-use crate::driver::files::replace_docker_socket;
-use crate::driver::keeper::{NewContainer, Standing};
+use crate::driver::container_manager::{NewContainer, StandaloneRecord};
+use crate::driver::secrets::replace_docker_socket;
 use crate::driver::volumes::LABEL_ANONYMOUS;
 use crate::embedded::EmbeddedDriver;
 use crate::embedded::bundle::{self, Bundle, BundleDir};
@@ -28,7 +28,7 @@ const CONTAINERS_MAX: usize = 1024;
 impl EmbeddedDriver {
     pub(super) async fn create_container(&self, new: NewContainer) -> Result<(), DriverError> {
         let hooks = self.standalone.hooks()?;
-        if !self.config.overlay.leads_out() {
+        if !self.config.overlay.has_router_egress() {
             let text = "standalone containers need a finished upgrade: run 'shoal upgrade finish' first";
             return Err(DriverError::Refused(text.to_owned()));
         }
@@ -62,7 +62,7 @@ impl EmbeddedDriver {
         Ok(())
     }
 
-    fn build_plan(&self, new: NewContainer) -> Result<(ContainerPlan, Standing), DriverError> {
+    fn build_plan(&self, new: NewContainer) -> Result<(ContainerPlan, StandaloneRecord), DriverError> {
         let NewContainer { id, name, mut spec, network, stop_grace, log_driver, limits, settings, endpoints } = new;
         let task = id.get(..32).and_then(|digits| u128::from_str_radix(digits, 16).ok()).map(TaskId);
         let task = task.ok_or_else(|| DriverError::Invalid(format!("invalid container ID: {id}")))?;
@@ -88,7 +88,7 @@ impl EmbeddedDriver {
             attachments,
             is_isolated: false,
         };
-        Ok((plan, Standing { settings, endpoints, created: wall_now(), ..Standing::default() }))
+        Ok((plan, StandaloneRecord { settings, endpoints, created: wall_now(), ..StandaloneRecord::default() }))
     }
 
     /// Fails if a container has this name. The message is Docker's, because Compose matches it.

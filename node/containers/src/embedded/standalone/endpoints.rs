@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use shoal_control::overlay::standalone::{Standalone, StandalonePlace};
+use shoal_control::overlay::standalone::{Standalone, StandaloneEndpoint};
 use shoal_control::overlay::{Attachment, Plan, PlannedNetwork};
 use shoal_protocol::spec::NodeNetwork;
 
 use crate::driver::DriverError;
-use crate::driver::keeper::{Endpoint, LocalNetwork, Standing};
+use crate::driver::container_manager::{Endpoint, LocalNetwork, StandaloneRecord};
 use crate::embedded::bundle::Bundle;
 
 /// Length of the short ID, which is one of a container's DNS names. Source: Docker.
@@ -21,7 +21,11 @@ pub(super) fn endpoints(bundle: &Bundle) -> impl Iterator<Item = (&Attachment, &
 }
 
 /// Removes the attachments for which `keep` returns false.
-pub(super) fn retain(bundle: &mut Bundle, record: &mut Standing, keep: impl Fn(&Attachment, &Endpoint) -> bool) {
+pub(super) fn retain(
+    bundle: &mut Bundle,
+    record: &mut StandaloneRecord,
+    keep: impl Fn(&Attachment, &Endpoint) -> bool,
+) {
     let both = bundle.plan.attachments.drain(..).zip(record.endpoints.drain(..));
     (bundle.plan.attachments, record.endpoints) =
         both.filter(|(attachment, endpoint)| keep(attachment, endpoint)).unzip();
@@ -29,7 +33,7 @@ pub(super) fn retain(bundle: &mut Bundle, record: &mut Standing, keep: impl Fn(&
 }
 
 /// Derives from a container's networks whether it is behind the router, and whether it is isolated.
-pub(super) fn update_routing(bundle: &mut Bundle, record: &Standing) {
+pub(super) fn update_routing(bundle: &mut Bundle, record: &StandaloneRecord) {
     bundle.is_behind_router = bundle.plan.network == NodeNetwork::Bridge && !record.settings.has_bridge;
     bundle.plan.is_isolated =
         bundle.is_behind_router && bundle.plan.attachments.iter().all(|attachment| attachment.is_internal);
@@ -66,7 +70,9 @@ pub(super) fn assign_address(
     }
     let subnet = network.block.subnet;
     let is_free = |address: &Ipv4Addr| {
-        subnet.holds(*address) && ![subnet.host(0), subnet.host(u32::MAX)].contains(address) && !used.contains(address)
+        subnet.contains(*address)
+            && ![subnet.host(0), subnet.host(u32::MAX)].contains(address)
+            && !used.contains(address)
     };
     let range = network.block.range.unwrap_or(subnet);
     let all = (range.host(0).to_bits()..=range.host(u32::MAX).to_bits()).map(Ipv4Addr::from_bits);
@@ -76,7 +82,7 @@ pub(super) fn assign_address(
         None => candidates.find(is_free).ok_or_else(|| "no address is free".to_owned()),
     };
     let address = address.map_err(|why| DriverError::Refused(format!("{why} in network {name} ({subnet})")))?;
-    Ok(Attachment { address, ..network.place() })
+    Ok(Attachment { address, ..network.attachment() })
 }
 
 /// Returns the DNS names of a container in a network, beginning with the container's name.
@@ -109,7 +115,7 @@ pub(super) fn local_plan(running: &[Arc<Bundle>]) -> Plan {
             mtu: attachment.mtu,
             ..PlannedNetwork::new(attachment.name.clone(), attachment.subnet, attachment.gateway)
         });
-        network.here.insert(attachment.address, bundle.plan.task);
+        network.local_containers.insert(attachment.address, bundle.plan.task);
         network.tasks.insert(attachment.address, bundle.plan.name.clone());
         for name in dns_names(bundle, endpoint) {
             network.names.entry(name.to_ascii_lowercase()).or_default().insert(attachment.address);
@@ -131,10 +137,10 @@ pub(super) fn local_plan(running: &[Arc<Bundle>]) -> Plan {
 pub(super) fn cluster_view(bundle: &Bundle, is_running: bool) -> Option<Standalone> {
     let convert = |(attachment, endpoint): (&Attachment, &Endpoint)| {
         let names = if is_running { dns_names(bundle, endpoint) } else { Vec::new() };
-        (attachment.network, StandalonePlace { address: attachment.address, names })
+        (attachment.network, StandaloneEndpoint { address: attachment.address, names })
     };
     let places: BTreeMap<_, _> = endpoints(bundle).filter(|(_, endpoint)| !endpoint.is_local).map(convert).collect();
-    (!places.is_empty()).then(|| Standalone { places, servers: dns_servers(bundle) })
+    (!places.is_empty()).then(|| Standalone { endpoints: places, servers: dns_servers(bundle) })
 }
 
 #[cfg(test)]
@@ -158,9 +164,9 @@ mod tests {
         let mut bundle = Bundle::for_test(Default::default());
         bundle.plan.task = TaskId(task);
         bundle.plan.name = format!("C{task}");
-        bundle.plan.attachments = vec![Attachment { address: at(host), ..network(1, "172.18.0.0/29").place() }];
+        bundle.plan.attachments = vec![Attachment { address: at(host), ..network(1, "172.18.0.0/29").attachment() }];
         let endpoints = vec![Endpoint { is_local: true, ..endpoint }];
-        Arc::new(Bundle { standalone: Some(Standing { endpoints, ..Standing::default() }), ..bundle })
+        Arc::new(Bundle { standalone: Some(StandaloneRecord { endpoints, ..StandaloneRecord::default() }), ..bundle })
     }
 
     #[test]
@@ -173,7 +179,7 @@ mod tests {
         ];
         let networks = [network(1, "172.18.0.0/29")];
         let assign = |last, endpoint: &Endpoint, networks: &[LocalNetwork]| {
-            let before = Attachment { address: at(last), ..network(1, "172.18.0.0/29").place() };
+            let before = Attachment { address: at(last), ..network(1, "172.18.0.0/29").attachment() };
             assign_address((&before, endpoint), networks, &others)
                 .map(|attachment| attachment.address)
                 .map_err(|error| error.to_string())
@@ -201,12 +207,12 @@ mod tests {
         ]);
         for (name, want) in [("c2", &[3][..]), ("DB", &[2, 3]), ("db.shop", &[2, 3]), ("old", &[2])] {
             assert_eq!(
-                plan.look_up(TaskId(3), name),
+                plan.resolve(TaskId(3), name),
                 Lookup::Addresses(want.iter().copied().map(at).collect()),
                 "{name}"
             );
         }
-        assert_eq!(plan.look_up(TaskId(3), "none"), Lookup::Unknown);
-        assert_eq!(plan.look_up(TaskId(4), "db"), Lookup::Unknown, "it is not in the network");
+        assert_eq!(plan.resolve(TaskId(3), "none"), Lookup::Unknown);
+        assert_eq!(plan.resolve(TaskId(4), "db"), Lookup::Unknown, "it is not in the network");
     }
 }

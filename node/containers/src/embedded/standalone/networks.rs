@@ -12,10 +12,11 @@ use shoal_protocol::subnet::Subnet;
 
 use super::endpoints::endpoints;
 use crate::driver::DriverError;
-use crate::driver::keeper::{LocalEvent, LocalNetwork};
+use crate::driver::container_manager::{LocalEvent, LocalNetwork};
+use crate::embedded::EmbeddedDriver;
 use crate::embedded::clock::wall_now;
 use crate::embedded::error::{blocking, failed};
-use crate::embedded::{EmbeddedDriver, subnet};
+use crate::embedded::network::ipam;
 
 /// Upper bound on the local networks of a node.
 const NETWORKS_MAX: usize = 256;
@@ -66,7 +67,8 @@ impl EmbeddedDriver {
             return Err(DriverError::Refused(text));
         }
         taken.extend(networks.iter().map(|network| network.block.subnet).chain([self.network.subnet()]));
-        let host_routes = self.network.taken(None).await.map_err(failed("failed to list this machine's routes"))?;
+        let host_routes =
+            self.network.used_subnets(None).await.map_err(failed("failed to list this machine's routes"))?;
         let block = choose(spec.blocks.into_iter().next(), &taken, &host_routes).map_err(DriverError::Invalid)?;
         let network = LocalNetwork { id: ObjectId(rand::random()), request, block, created: wall_now() };
         networks.push(network.clone());
@@ -100,7 +102,7 @@ fn choose(wanted: Option<Block>, taken: &[Subnet], host_routes: &[Subnet]) -> Re
     let Some(block) = wanted else {
         let pool = Subnet::new(POOL.0, POOL.1);
         let both = [taken, host_routes].concat();
-        let found = subnet::choose(pool, None, FIRST_BLOCK, &both).filter(|found| overlapping(*found).is_none());
+        let found = ipam::choose(pool, None, FIRST_BLOCK, &both).filter(|found| overlapping(*found).is_none());
         return found.map(Block::new).ok_or_else(|| format!("no subnet of {pool} is free: name one with --subnet"));
     };
     match overlapping(block.subnet) {

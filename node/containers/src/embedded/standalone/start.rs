@@ -10,13 +10,13 @@ use shoal_protocol::spec::{NodeNetwork, PublishedPort, Transport};
 use super::endpoints::{self, endpoints};
 use super::state_machine::Event;
 use super::{Container, Locked};
-use crate::driver::keeper::{Endpoint, HostPorts, Standing, WishedPort};
-use crate::driver::{DriverError, Exit, make_sources};
+use crate::driver::container_manager::{Endpoint, HostPorts, PortRequest, StandaloneRecord};
+use crate::driver::{DriverError, Exit, create_bind_sources};
 use crate::embedded::EmbeddedDriver;
 use crate::embedded::bundle::Bundle;
 use crate::embedded::container::lifecycle::RunState;
 use crate::embedded::error::failed;
-use crate::embedded::subnet::Addresses;
+use crate::embedded::network::ipam::AddressPool;
 
 /// Upper bound on the standalone containers that run on a node. The other half of its addresses is for tasks.
 const RUNNING_MAX: usize = 128;
@@ -35,7 +35,7 @@ impl EmbeddedDriver {
             self.allocate_addresses(container).await?;
             self.open_ports(container, hooks.ports.as_ref()).await?;
             let bundle = container.bundle();
-            make_sources(&bundle.plan)?;
+            create_bind_sources(&bundle.plan)?;
             container.directory.clear_run_files().map_err(failed("failed to start container"))?;
             self.supervise(&container.directory, &bundle, clients).await
         };
@@ -64,11 +64,11 @@ impl EmbeddedDriver {
             endpoints(&before).map(|endpoint| self.assign_address(container, endpoint)).collect::<Result<_, _>>()?;
         let address = self.allocate_address()?;
         let subnet = self.network.subnet();
-        let change = |bundle: &mut Bundle, record: &mut Standing| {
+        let change = |bundle: &mut Bundle, record: &mut StandaloneRecord| {
             bundle.plan.attachments = attachments;
             bundle.address = address;
             bundle.prefix = subnet.prefix();
-            bundle.gateway = subnet.host(Addresses::GATEWAY);
+            bundle.gateway = subnet.host(AddressPool::GATEWAY);
             endpoints::update_routing(bundle, record);
             let numbers = usize::from(!bundle.is_behind_router)..;
             record.endpoints.iter_mut().zip(numbers).for_each(|(endpoint, number)| endpoint.interface = number);
@@ -134,10 +134,10 @@ impl EmbeddedDriver {
 
 async fn open_port(
     ports: &dyn HostPorts,
-    binding: &WishedPort,
+    binding: &PortRequest,
     container: Ipv4Addr,
 ) -> Result<PublishedPort, DriverError> {
-    let WishedPort { transport, target, address, numbers } = binding.clone();
+    let PortRequest { transport, target, address, numbers } = binding.clone();
     let candidates: Vec<u16> = match *numbers.start() {
         0 => (0..PORT_ATTEMPTS).filter_map(|_| free_port(transport).ok()).collect(),
         _ => numbers.collect(),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use shoal_control::backoff::exponential;
 
 use crate::driver::Exit;
-use crate::driver::keeper::{Condition, Restart, Standing};
+use crate::driver::container_manager::{Restart, StandaloneRecord, WaitCondition};
 use crate::embedded::container::lifecycle::KILLED_CODE;
 
 /// The backoff before a restart doubles between these bounds. Source: moby, `restartmanager`.
@@ -128,7 +128,7 @@ pub(super) enum Action {
 }
 
 /// Advances a container by one event, and returns what to do.
-pub(super) fn step(machine: &mut Machine, record: &Standing, event: Event) -> Vec<Action> {
+pub(super) fn step(machine: &mut Machine, record: &StandaloneRecord, event: Event) -> Vec<Action> {
     if machine.state == State::Removed {
         return Vec::new();
     }
@@ -177,7 +177,7 @@ pub(super) fn step(machine: &mut Machine, record: &Standing, event: Event) -> Ve
 }
 
 /// Returns true if the policy starts a container with the daemon even after a user has stopped it.
-pub(super) fn starts_with_daemon(record: &Standing) -> bool {
+pub(super) fn starts_with_daemon(record: &StandaloneRecord) -> bool {
     record.settings.restart == Restart::Always
 }
 
@@ -198,19 +198,19 @@ impl Machine {
     }
 
     /// Returns true if the wait of a client is over. `before` is the machine at the time of the client's request.
-    pub(super) fn meets(&self, condition: Condition, before: &Self) -> bool {
+    pub(super) fn meets(&self, condition: WaitCondition, before: &Self) -> bool {
         let has_exited = self.exits > before.exits;
         let is_met = match condition {
-            Condition::NotRunning => has_exited || !before.holds_addresses,
-            Condition::NextExit => has_exited,
-            Condition::Removed => false,
+            WaitCondition::NotRunning => has_exited || !before.holds_addresses,
+            WaitCondition::NextExit => has_exited,
+            WaitCondition::Removed => false,
         };
         is_met || self.state == State::Removed
     }
 
     /// Returns true if the container counts as stopped after an update. A new restart policy applies from the next
     /// exit on, so it must not revive a container that the old one has left alone.
-    pub(super) fn is_stopped_after_update(&self, record: &Standing) -> bool {
+    pub(super) fn is_stopped_after_update(&self, record: &StandaloneRecord) -> bool {
         record.is_stopped || matches!(&self.state, State::Exited(exit) if !record.restarts_after(exit.code))
     }
 }
@@ -229,7 +229,7 @@ fn observe(machine: &mut Machine, state: State) -> Vec<Action> {
     }
 }
 
-fn remove(state: &State, record: &Standing, force: bool, volumes: bool) -> Vec<Action> {
+fn remove(state: &State, record: &StandaloneRecord, force: bool, volumes: bool) -> Vec<Action> {
     match state {
         State::Running if force => vec![Action::EmitKill, Action::Kill, Action::Observe, Action::Destroy { volumes }],
         State::Running => vec![Action::RefuseRemoval("running")],
@@ -239,7 +239,7 @@ fn remove(state: &State, record: &Standing, force: bool, volumes: bool) -> Vec<A
     }
 }
 
-fn reconcile(machine: &mut Machine, record: &Standing) -> Vec<Action> {
+fn reconcile(machine: &mut Machine, record: &StandaloneRecord) -> Vec<Action> {
     let backoff = Wait::Backoff(exponential(BACKOFF_MIN, BACKOFF_MAX, machine.attempts));
     let (wait, actions) = match &machine.state {
         State::Running => (Wait::Exit, Vec::new()),

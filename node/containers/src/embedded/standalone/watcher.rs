@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use super::Container;
 use super::state_machine::{Event, Wait, starts_with_daemon};
-use crate::driver::keeper::Surroundings;
+use crate::driver::container_manager::DaemonHooks;
 use crate::driver::{Driver, DriverError};
 use crate::embedded::EmbeddedDriver;
 use crate::embedded::bundle::ProcessState;
@@ -34,10 +34,10 @@ impl Drop for HooksGuard {
 }
 
 impl EmbeddedDriver {
-    pub(super) fn watch_all(self: Arc<Self>, hooks: Surroundings) -> impl Future<Output = ()> {
+    pub(super) fn watch_all(self: Arc<Self>, hooks: DaemonHooks) -> impl Future<Output = ()> {
         for bundle in self.standalone.running() {
             for (binding, port) in bundle.standalone.iter().flat_map(|record| record.published()) {
-                hooks.ports.keep(port, binding.address, (bundle.address, binding.target).into());
+                hooks.ports.restore(port, binding.address, (bundle.address, binding.target).into());
             }
         }
         *self.standalone.hooks.lock() = Some(Arc::new(hooks));

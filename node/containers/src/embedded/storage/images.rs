@@ -9,8 +9,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures::FutureExt;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
-use shoal_control::images::{Reason, Rules};
-use shoal_images::archive::{Files, blocking_reader, decompress, stream_from_writer};
+use shoal_control::images::{GcPolicy, Reason};
+use shoal_images::archive::{TarStream, blocking_reader, decompress, stream_from_writer};
 use shoal_images::registry::RegistryError;
 use shoal_images::{PushError, push};
 use shoal_protocol::TaskId;
@@ -30,7 +30,7 @@ const REQUESTED_MAX: usize = 1024;
 
 #[async_trait]
 impl Images for Storage {
-    async fn remove_idle(&self, wanted: BTreeSet<String>, rules: Rules) -> Result<(), DriverError> {
+    async fn remove_unused(&self, wanted: BTreeSet<String>, rules: GcPolicy) -> Result<(), DriverError> {
         let is_full = *self.needs_space.borrow();
         let removed = self.remove_each_idle(wanted, if is_full { rules.when_full() } else { rules }).await;
         if is_full {
@@ -39,10 +39,10 @@ impl Images for Storage {
         removed
     }
 
-    async fn short_of_room(&self, rules: Rules) {
+    async fn await_low_disk_space(&self, rules: GcPolicy) {
         let mut needs_space = self.needs_space.subscribe();
         while !*needs_space.borrow_and_update() {
-            if needs_space.changed().await.is_err() || rules.is_short(self.images.disk_space()) {
+            if needs_space.changed().await.is_err() || rules.is_low_on_space(self.images.disk_space()) {
                 return;
             }
         }
@@ -51,7 +51,7 @@ impl Images for Storage {
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError> {
         let explain = self.pull_errors(image);
         let (state, end) = self.puller.start(image, auth).map_err(&explain)?;
-        Ok(Pull { state, end: end.map(move |ended| ended.map_err(explain)).boxed() })
+        Ok(Pull { state, result: end.map(move |ended| ended.map_err(explain)).boxed() })
     }
 
     async fn tags(&self, name: &Reference, auth: Option<&RegistryAuth>) -> Result<Vec<Reference>, RegistryError> {
@@ -73,14 +73,14 @@ impl Images for Storage {
         Ok(steps.map_err(|error| self.image_error(error))?.map_err(convert).boxed())
     }
 
-    async fn save(&self, images: Vec<String>) -> Result<Files, DriverError> {
+    async fn save(&self, images: Vec<String>) -> Result<TarStream, DriverError> {
         let exported = self.images.export(&images).map_err(|error| self.image_error(error))?;
         let store = self.images.clone();
         Ok(stream_from_writer(move |out| store.write_archive(&exported, out)))
     }
 
-    async fn layer(&self, diff_id: &str, to: shoal_protocol::NodeId) -> Option<Files> {
-        self.puller.sharing().send(diff_id, to).await
+    async fn layer(&self, diff_id: &str, to: shoal_protocol::NodeId) -> Option<TarStream> {
+        self.puller.peer_exchange().send(diff_id, to).await
     }
 
     async fn commit(&self, task: TaskId, image: NewImage) -> Result<String, DriverError> {
@@ -89,7 +89,7 @@ impl Images for Storage {
         self.commit_image(image, below, move |out| diff::write_layer(&directory, &bundle, out)).await
     }
 
-    async fn import(&self, files: Files, image: NewImage) -> Result<String, DriverError> {
+    async fn import(&self, files: TarStream, image: NewImage) -> Result<String, DriverError> {
         let files = blocking_reader(files);
         self.commit_image(image, Vec::new(), |out| io::copy(&mut decompress(files)?.1, out).map(drop)).await
     }
@@ -109,7 +109,7 @@ impl Images for Storage {
 }
 
 impl Storage {
-    async fn remove_each_idle(&self, wanted: BTreeSet<String>, rules: Rules) -> Result<(), DriverError> {
+    async fn remove_each_idle(&self, wanted: BTreeSet<String>, rules: GcPolicy) -> Result<(), DriverError> {
         let what = "failed to remove unused images";
         let requested = std::mem::take(&mut *self.requested.lock());
         let wanted = Arc::new(wanted.into_iter().chain(requested).collect::<BTreeSet<_>>());
@@ -119,7 +119,7 @@ impl Storage {
             let usage = self.usage().map_err(failed("failed to list containers"))?;
             let images = Arc::clone(&self.images);
             let wanted = Arc::clone(&wanted);
-            let remove = move || images.remove_idle(&wanted, &usage, &rules, wall_now(), &store_guard);
+            let remove = move || images.remove_unused(&wanted, &usage, &rules, wall_now(), &store_guard);
             let removed = tokio::task::spawn_blocking(remove).await.map_err(failed(what))?;
             drop(usage_guard);
             let Some(removed) = removed.map_err(|error| self.image_error(error))? else { return Ok(()) };
@@ -133,7 +133,7 @@ impl Storage {
                         "removed an image that has long been unused"
                     );
                 }
-                Reason::Room(free_percent) => {
+                Reason::LowSpace(free_percent) => {
                     tracing::info!(image, free_percent, "removed an unused image to free disk space");
                 }
             }

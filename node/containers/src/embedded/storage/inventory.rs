@@ -98,7 +98,7 @@ fn info(directory: &BundleDir, bundle: Bundle, images: Option<&BTreeMap<String, 
             .standalone
             .as_ref()
             .map_or_else(|| modified(&directory.path("bundle.json")), |record| Ok(record.created))?,
-        standing: bundle.standalone,
+        standalone: bundle.standalone,
         plan: bundle.plan,
         state,
         health: health.map(health_info),

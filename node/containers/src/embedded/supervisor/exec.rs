@@ -15,7 +15,7 @@ use std::process::ExitCode;
 
 use rustix::fs::{fchown, makedev};
 use rustix::process::{Pid, Uid};
-use shoal_control::task::life::shorten;
+use shoal_control::task::lifecycle::ellipsize;
 
 use super::error::SuperviseError;
 use super::nsenter::{ExecSpec, enter};
@@ -44,7 +44,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let _ = match &spawned {
         Ok((pid, streams)) => reply(&ExecReply::Started { pid: pid.as_raw_nonzero().get().unsigned_abs() }, streams),
         Err(error) => {
-            let text = shorten(&error.to_string(), ERROR_BYTES_MAX);
+            let text = ellipsize(&error.to_string(), ERROR_BYTES_MAX);
             reply(&ExecReply::Failed { invalid: error.is_invalid(), cause: error.exec_failure(), error: text }, &[])
         }
     };
@@ -134,7 +134,7 @@ impl Streams {
             let controller = OwnedFd::from(root.device(pty::PTMX, makedev(5, 2))?);
             let terminal = pty::open_peer(&controller)?;
             fchown(&terminal, Some(Uid::from_raw(user.uid)), None)?; // programs also open it by name
-            size.give(&controller)?;
+            size.apply_to(&controller)?;
             let inside = [terminal.try_clone()?, terminal.try_clone()?, terminal];
             return Ok(Self { inside, outside: vec![controller] });
         }

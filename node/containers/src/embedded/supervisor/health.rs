@@ -117,7 +117,7 @@ impl Monitor {
     }
 
     fn take_result(&mut self, began: Time, check: CheckRecord) {
-        self.checks.take_result(&self.policy, began, check.code == 0, self.now());
+        self.checks.record_result(&self.policy, began, check.code == 0, self.now());
         let status = self.checks.status();
         if self.record.status != status {
             self.record.status = status;

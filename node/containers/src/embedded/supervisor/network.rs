@@ -3,7 +3,9 @@
 use std::fs;
 
 use rtnetlink::{Handle, LinkUnspec};
-use shoal_network::interfaces::{bring_up_attachment, bring_up_interface, disable_ipv6, lead_out, set_ipv6_of, talk};
+use shoal_network::interfaces::{
+    bring_up_attachment, bring_up_interface, configure_ipv6, disable_ipv6, set_default_route, with_netlink,
+};
 use shoal_protocol::spec::NodeNetwork;
 
 use super::error::SuperviseError;
@@ -26,7 +28,7 @@ pub fn configure(bundle: &Bundle) -> Result<(), SuperviseError> {
     let failed = |error| SuperviseError::io("failed to set up the network", error);
     disable_ipv6(interface).map_err(failed)?;
     for (interface, attachment) in bundle.interfaces() {
-        set_ipv6_of(&interface, &attachment).map_err(failed)?;
+        configure_ipv6(&interface, &attachment).map_err(failed)?;
     }
     // As in Docker, users other than root may listen on low ports and send pings. A kernel without these settings needs
     // no other change.
@@ -37,7 +39,7 @@ pub fn configure(bundle: &Bundle) -> Result<(), SuperviseError> {
         let path = format!("/proc/sys/{}", name.replace('.', "/"));
         fs::write(path, value).map_err(|error| SuperviseError::invalid(&format!("sysctl {name}={value}"), &error))?;
     }
-    talk(async |handle| bring_up(&handle, bundle).await).map_err(failed)
+    with_netlink(async |handle| bring_up(&handle, bundle).await).map_err(failed)
 }
 
 /// Returns true if a kernel parameter belongs to the network namespace. The supervisor sets those itself, as it owns
@@ -60,7 +62,7 @@ async fn bring_up(handle: &Handle, bundle: &Bundle) -> Result<(), rtnetlink::Err
     }
     let default_route = bundle.default_route().map(|attachment| attachment.gateway);
     match default_route.or(Some(bundle.gateway).filter(|_| bundle.is_on_bridge())) {
-        Some(gateway) => lead_out(handle, gateway).await,
+        Some(gateway) => set_default_route(handle, gateway).await,
         None => Ok(()),
     }
 }

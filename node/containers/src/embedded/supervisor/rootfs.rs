@@ -19,7 +19,7 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 pub use self::init_layer::is_init_layer_path;
 pub use self::users::User;
 use super::error::SuperviseError;
-use crate::driver::{ExecFailure, lookup};
+use crate::driver::{ExecFailure, path_lookup};
 
 pub mod access;
 mod copy_up;
@@ -231,7 +231,7 @@ impl Root {
     /// `PATH` finds it. Scripts see this path, so one that is relative to the working directory stays so.
     pub fn program(&self, name: &str, directory: &str, search: &str) -> Result<String, SuperviseError> {
         let mut found = None;
-        for candidate in lookup::places(name, directory, search) {
+        for candidate in path_lookup::candidates(name, directory, search) {
             let Ok(file) = self.resolve(&candidate, OFlags::PATH) else { continue };
             let status = fstat(&file).map_err(|error| SuperviseError::io("failed to stat the program", error))?;
             let regular = FileType::from_raw_mode(status.st_mode) == FileType::RegularFile;
@@ -245,7 +245,7 @@ impl Root {
                 ExecFailure::NotExecutable,
                 format!("exec: \"{path}\": permission denied"),
             ),
-            None => SuperviseError::CannotExecute(ExecFailure::NotFound, lookup::missing_text(name)),
+            None => SuperviseError::CannotExecute(ExecFailure::NotFound, path_lookup::not_found_message(name)),
         })
     }
 }

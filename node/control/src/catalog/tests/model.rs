@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use shoal_protocol::catalog::{Ballot, Position, Proposal, Report};
+use shoal_protocol::catalog::{Ballot, HistoryReport, Position, Proposal};
 use shoal_protocol::{NodeId, Stamp};
 use stateright::{Checker, Model, Property};
 
-use crate::catalog::{History, Next, Takeover};
+use crate::catalog::{History, Takeover, TakeoverStep};
 
 const VOTERS: usize = 3;
 
@@ -243,12 +243,12 @@ impl Catalog {
             state.propose(epoch, Purpose::Request(state.asked - 1), None);
         } else {
             match holder.takeover.next(state.sets[holder.set].len() / 2 + 1, holder.applied) {
-                Next::Ask | Next::CatchUp(_) => return None,
-                Next::Finish(Some(found)) => state.propose(epoch, Purpose::Finish, Some(found)),
-                Next::Finish(None) if self.broken == BrokenRule::NoWriteOfItsOwn => {
+                TakeoverStep::NeedReports | TakeoverStep::CatchUp(_) => return None,
+                TakeoverStep::Finish(Some(found)) => state.propose(epoch, Purpose::Finish, Some(found)),
+                TakeoverStep::Finish(None) if self.broken == BrokenRule::NoWriteOfItsOwn => {
                     state.holders[epoch].is_open = true;
                 }
-                Next::Finish(None) => state.propose(epoch, Purpose::Begin, None),
+                TakeoverStep::Finish(None) => state.propose(epoch, Purpose::Begin, None),
             }
         }
         Some(())
@@ -297,7 +297,7 @@ impl Catalog {
         let mut is_stored = history.append(proposal.clone()).1.is_ok();
         if !is_stored && self.broken == BrokenRule::NoPredecessor {
             let pending = Some(proposal.clone());
-            *history = History::new(Report { applied: history.applied(), pending });
+            *history = History::new(HistoryReport { applied: history.applied(), pending });
             is_stored = true;
         }
         if self.broken == BrokenRule::AppliedAtOnce {
@@ -317,14 +317,14 @@ impl Catalog {
 
     fn recover(&self, state: &mut State, voter: usize) {
         let (_, history) = &mut state.voters[voter];
-        let Report { applied, pending } = history.report().clone();
+        let HistoryReport { applied, pending } = history.report().clone();
         let last = pending.map_or(applied, |pending| pending.at);
         state.adopted.insert(last);
         let lineage = if self.broken == BrokenRule::NoLineage { state.follows[voter] } else { state.sets.len() };
         let base =
             Position { stamp: Stamp { lineage: lineage as u64, epoch: 99, seq: voter as u64 }, index: last.index + 1 };
         state.before.insert(base, last);
-        *history = History::new(Report { applied: base, pending: None });
+        *history = History::new(HistoryReport { applied: base, pending: None });
         if lineage == state.sets.len() {
             state.sets.push(vec![voter]);
         } else {
@@ -346,11 +346,11 @@ impl Catalog {
         let applied = majority.iter().map(|voter| state.voters[*voter].1.applied()).max()?;
         let mut takeover = Takeover::default();
         for other in &majority {
-            takeover.reported(NodeId(*other as u128), state.voters[*other].1.report().clone());
+            takeover.add_report(NodeId(*other as u128), state.voters[*other].1.report().clone());
         }
         let history = &mut state.voters[voter].1;
         history.caught_up(applied);
-        let Next::Finish(candidate) = takeover.next(majority.len(), applied) else { return None };
+        let TakeoverStep::Finish(candidate) = takeover.next(majority.len(), applied) else { return None };
         history.inherit(candidate);
         if self.broken != BrokenRule::NotAlone {
             state.sealed.extend(majority.into_iter().map(|voter| (voter, set)));
@@ -443,7 +443,7 @@ impl Model for Catalog {
                 *granted = number;
                 let mut report = history.report().clone();
                 report.pending.take_if(|_| self.broken == BrokenRule::NothingFinished);
-                state.holders[epoch].takeover.reported(NodeId(voter as u128), report);
+                state.holders[epoch].takeover.add_report(NodeId(voter as u128), report);
             }
             Step::Compare { epoch, voter } => {
                 let applied = state.voters[voter].1.applied();
@@ -467,7 +467,7 @@ impl Model for Catalog {
             Step::Repair { from, to } => Self::repair(&mut state, from, to),
             Step::Restart { voter } => {
                 let history = &mut state.voters[voter].1;
-                let mut report: Report = history.report().clone();
+                let mut report: HistoryReport = history.report().clone();
                 report.pending.take_if(|_| self.broken == BrokenRule::ForgetfulVoter);
                 *history = History::new(report);
             }

@@ -5,14 +5,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_protocol::address::{RESTING_MAX, Shares};
+use shoal_protocol::address::{QUARANTINED_MAX, Shares};
 use shoal_protocol::object::network::NetworkState;
 use shoal_protocol::value::Value;
 use shoal_protocol::{Key, Kind, NodeId, ObjectId, ServiceId};
 
-use crate::allocator::shares::{Need, allocate, is_tight};
+use crate::allocator::shares::{Need, allocate, is_nearly_full};
 use crate::overlay::plan::virtual_networks;
-use crate::overlay::standalone::room;
+use crate::overlay::standalone::address_limit;
 use crate::store::Store;
 
 /// The allocations that the replicated state calls for.
@@ -49,7 +49,7 @@ pub(crate) fn changes(store: &Store) -> Changes {
         users.extend(store.unreadable_services().filter(|service| current.services.contains_key(service)));
         let cooling_down = users.iter().copied().chain(cooling_down(store, &current, &users)).collect();
         let mut next = allocate(&block, &current, &nodes, &cooling_down);
-        if is_tight(&block, &next) {
+        if is_nearly_full(&block, &next) {
             next = allocate(&block, &current, &nodes, &users);
         }
         if next != current {
@@ -68,11 +68,11 @@ pub(crate) fn changes(store: &Store) -> Changes {
 fn cooling_down(store: &Store, current: &Shares, users: &BTreeSet<ServiceId>) -> Vec<ServiceId> {
     let mut gone: Vec<ServiceId> =
         current.services.keys().filter(|service| !users.contains(service)).copied().collect();
-    if gone.len() > RESTING_MAX {
+    if gone.len() > QUARANTINED_MAX {
         let stamp = |service: &ServiceId| store.stamp(&Key::Service(*service));
         gone.retain(|service| stamp(service).is_some()); // no record tells any more when the others were removed
         gone.sort_by_key(|service| Reverse(stamp(service)));
-        gone.truncate(RESTING_MAX);
+        gone.truncate(QUARANTINED_MAX);
     }
     gone
 }
@@ -87,8 +87,8 @@ fn need(store: &Store, node: NodeId, network: ObjectId, current: &Shares) -> (Ne
         if Some(demand.seen) == store.stamp(&Key::Shares(network)) { demand.returned.clone() } else { Vec::new() };
     let wanted = u64::from(demand.addresses);
     let tasks = store.slots_on(node).count() as u64;
-    let cooling_down = if tasks == 0 { 0 } else { RESTING_MAX };
-    let limit = || tasks + (cooling_down + room(store, network)) as u64;
+    let cooling_down = if tasks == 0 { 0 } else { QUARANTINED_MAX };
+    let limit = || tasks + (cooling_down + address_limit(store, network)) as u64;
     let addresses = if wanted <= tasks { wanted } else { wanted.min(limit()) };
     let has_all = || current.of_node(node).iter().map(|share| share.count()).sum::<u64>() >= wanted;
     (Need { addresses, returned }, addresses < wanted && !has_all())
@@ -121,7 +121,7 @@ mod tests {
     fn with_network(spec: &str) -> (Control, Disk) {
         let mut control = single_manager(NodeStatus::default());
         let mut disk = Disk::default();
-        control.handle_event(Event::Found(Vec::new()), at(0));
+        control.handle_event(Event::ContainersFound(Vec::new()), at(0));
         run(&mut control, &mut disk, 0, 100);
         let kind = Kind::Network;
         let spec = spec.to_owned();
@@ -204,13 +204,13 @@ mod tests {
     fn virtual_addresses_are_given_out_in_turn() {
         let (mut control, mut disk) = with_network(r#"{"Name":"ov","Driver":"overlay"}"#);
         let mut given = Vec::new();
-        for time in (2..).take(RESTING_MAX + 2) {
+        for time in (2..).take(QUARANTINED_MAX + 2) {
             create_service(&mut control, &mut disk, time * 1_000);
             given.push(control.store().shares(NETWORK).unwrap().services[&ServiceId(time.into())].octets()[3]);
             create(&mut control, &mut disk, time * 1_000 + 500, Write::RemoveService { id: ServiceId(time.into()) });
         }
         let (again, first) = given.split_last().unwrap();
-        assert_eq!(first, (254 - RESTING_MAX as u8..=254).rev().collect::<Vec<_>>());
+        assert_eq!(first, (254 - QUARANTINED_MAX as u8..=254).rev().collect::<Vec<_>>());
         assert_eq!(*again, 254, "that of the first one that was removed");
     }
 }

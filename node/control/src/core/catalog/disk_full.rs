@@ -24,7 +24,7 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
         | Write::UpdateObject { .. }
         | Write::ResealSecret { .. }
         | Write::ResealCredentials { .. }
-        | Write::StepAside { .. }
+        | Write::DrainForShutdown { .. }
         | Write::RemoveService { .. }
         | Write::RemoveNode { .. }
         | Write::RemoveObject { .. }
@@ -35,7 +35,7 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
 /// Returns whether a record of a proposal may need more space.
 pub(crate) fn record_needs_space(record: &Record, store: &Store) -> bool {
     let is_new = || record.body.is_some() && store.record(&record.key).is_none_or(|record| record.body.is_none());
-    match (record.key, Value::open(record)) {
+    match (record.key, Value::from_record(record)) {
         (Key::Service(id), Ok(Some(Value::Service(service)))) => {
             let new = ServiceSpec::read(&service.spec);
             !new.is_ok_and(|new| store.service_spec(id).is_some_and(|old| shrinks(old, &new)))

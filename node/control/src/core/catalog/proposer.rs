@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use shoal_protocol::catalog::{Ballot, Position, Proposal, Report};
+use shoal_protocol::catalog::{Ballot, HistoryReport, Position, Proposal};
 use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::message::{Append, Appended, PeerMessage};
 use shoal_protocol::record::Record;
@@ -24,13 +24,13 @@ use tracing::debug;
 use super::address_shares::{self, Changes};
 use super::origin::Origin;
 use super::quorum_read::QuorumRead;
-use crate::catalog::Next;
+use super::write_rules::{self, PlannedWrite, WriteVersion};
+use crate::catalog::TakeoverStep;
 use crate::core::leadership::Leadership;
 use crate::core::membership::nodes::Nodes;
 use crate::core::outbox::Outbox;
 use crate::core::replication::replica::Replica;
 use crate::core::replication::sync_sessions::SyncSessions;
-use crate::core::write_rules::{self, Moment, PlannedWrite};
 use crate::store::{PutError, Store};
 use denied::DeniedRequests;
 use in_flight::{InFlight, Outcome, Purpose};
@@ -159,7 +159,7 @@ impl Proposer {
     }
 
     /// Adds a voter's report if it belongs to the quorum read of this term.
-    pub(crate) fn handle_report(&mut self, from: NodeId, number: u64, report: &Report) {
+    pub(crate) fn handle_report(&mut self, from: NodeId, number: u64, report: &HistoryReport) {
         self.read.iter_mut().for_each(|read| read.handle_report(from, number, report));
     }
 
@@ -250,13 +250,13 @@ impl Proposer {
         let majority = self.voters.majority();
         let Some(read) = &mut self.read else { return false };
         match read.advance((granters, majority), replica, sessions, outbox, now) {
-            Next::Ask | Next::CatchUp(_) => return false,
-            Next::Finish(Some(found)) => {
+            TakeoverStep::NeedReports | TakeoverStep::CatchUp(_) => return false,
+            TakeoverStep::Finish(Some(found)) => {
                 let ballot = self.next_ballot();
                 debug!(epoch = ballot.epoch, index = found.at.index, "finishing the write of an earlier holder");
                 self.propose(Purpose::Inherited, Proposal { ballot, ..found });
             }
-            Next::Finish(None) => {
+            TakeoverStep::Finish(None) => {
                 let empty = self.next_proposal(replica);
                 let claim = Value::Claim(Claim { lease: LeaseId::CATALOG, holder: self.me });
                 let record = build_record(Key::Claim(LeaseId::CATALOG), empty.at.stamp, self.me, Some(&claim));
@@ -314,7 +314,7 @@ impl Proposer {
         if let Some(written) = log.and_then(|log| log.answer(&origin.request)) {
             return Some(Dequeued::Answered(origin, Ok(written.clone())));
         }
-        if log.is_some_and(|log| log.is_over(&origin.request)) || self.denied.is_no_longer_awaited(&origin) {
+        if log.is_some_and(|log| log.is_abandoned(&origin.request)) || self.denied.is_no_longer_awaited(&origin) {
             return Some(Dequeued::Dropped);
         }
         self.denied.get(&origin).map(|error| Dequeued::Answered(origin, Err(error.clone())))
@@ -329,7 +329,7 @@ impl Proposer {
         is_down: impl Fn(NodeId) -> bool,
         wall: WallTime,
     ) -> Result<(PlannedWrite, Vec<Record>), WriteError> {
-        let planned = write_rules::plan_write(write, store, is_down, Moment { index: at.index, wall })?;
+        let planned = write_rules::plan_write(write, store, is_down, WriteVersion { index: at.index, wall })?;
         let records = planned.changes.iter().map(|(key, value)| build_record(*key, at.stamp, self.me, value.as_ref()));
         let records = records.collect::<Result<Vec<Record>, PutError>>();
         Ok((planned, records.map_err(|error| WriteError::Invalid(error.to_string()))?))

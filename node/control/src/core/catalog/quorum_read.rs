@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use shoal_protocol::catalog::Report;
+use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::{NodeId, Time};
 
-use crate::catalog::{Next, Takeover};
+use crate::catalog::{Takeover, TakeoverStep};
 use crate::core::outbox::Outbox;
 use crate::core::replication::replica::Replica;
 use crate::core::replication::sync_sessions::SyncSessions;
@@ -34,9 +34,9 @@ impl QuorumRead {
     }
 
     /// Adds a report if it belongs to the read with this number.
-    pub(crate) fn handle_report(&mut self, from: NodeId, number: u64, report: &Report) {
+    pub(crate) fn handle_report(&mut self, from: NodeId, number: u64, report: &HistoryReport) {
         if number == self.number {
-            self.reports.reported(from, report.clone());
+            self.reports.add_report(from, report.clone());
         }
     }
 
@@ -49,20 +49,20 @@ impl QuorumRead {
         sessions: &mut SyncSessions,
         outbox: &mut Outbox,
         now: Time,
-    ) -> Next {
+    ) -> TakeoverStep {
         if from.contains(&self.me) {
-            self.reports.reported(self.me, replica.report().clone());
+            self.reports.add_report(self.me, replica.report().clone());
         }
         let next = self.reports.next(need, replica.applied());
         match next {
-            Next::Ask if self.sent_at.is_none_or(|asked| now.since(asked) >= RETRY_INTERVAL) => {
+            TakeoverStep::NeedReports if self.sent_at.is_none_or(|asked| now.since(asked) >= RETRY_INTERVAL) => {
                 self.sent_at = Some(now);
-                for &node in from.iter().filter(|node| !self.reports.has(**node)) {
-                    outbox.send(node, PeerMessage::ReportWanted { round: self.number });
+                for &node in from.iter().filter(|node| !self.reports.has_report(**node)) {
+                    outbox.send(node, PeerMessage::ReportRequest { round: self.number });
                 }
             }
-            Next::CatchUp(node) => sessions.request(node),
-            Next::Ask | Next::Finish(_) => {}
+            TakeoverStep::CatchUp(node) => sessions.request(node),
+            TakeoverStep::NeedReports | TakeoverStep::Finish(_) => {}
         }
         next
     }

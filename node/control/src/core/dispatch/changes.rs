@@ -118,9 +118,9 @@ impl Control {
         let detected =
             self.rollback.detect(self.replica.store(), self.status.written(), self.leadership.voters(), is_synced);
         let Some(DetectedRollback { trust, incarnation }) = detected else { return };
-        self.leadership.handle_lease_event(lease::Event::Recollection(trust), now.time);
+        self.leadership.handle_lease_event(lease::Event::DiskTrust(trust), now.time);
         if let Some(warning) = self.rollback.warning() {
-            self.outbox.notify(Notice::Trouble(warning));
+            self.outbox.notify(Notice::Warning(warning));
         }
         let Some(incarnation) = incarnation else { return };
         self.status.set_incarnation(incarnation);

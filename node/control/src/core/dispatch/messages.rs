@@ -38,12 +38,12 @@ fn needs_manager(message: &PeerMessage) -> bool {
         | PeerMessage::Ping { .. }
         | PeerMessage::Pong { .. }
         | PeerMessage::Gossip(_)
-        | PeerMessage::ReportWanted { .. }
+        | PeerMessage::ReportRequest { .. }
         | PeerMessage::Probe { .. }
         | PeerMessage::Probed { .. }
         | PeerMessage::Silent { .. }
         | PeerMessage::Follow { .. }
-        | PeerMessage::Farewell { .. } => false,
+        | PeerMessage::Departure { .. } => false,
     }
 }
 
@@ -56,7 +56,7 @@ impl Control {
         if !self.nodes.is_connected(from) {
             return;
         }
-        self.nodes.handle_view_event(view::Event::Heard { node: from }, now.time);
+        self.nodes.handle_view_event(view::Event::FrameReceived { node: from }, now.time);
         if needs_manager(&message) && !self.roles().is_manager(from) || self.strays.is_ignored(from, &message) {
             return;
         }
@@ -84,7 +84,7 @@ impl Control {
             PeerMessage::Appended(answer) => self.proposer.handle_appended(from, answer),
             PeerMessage::Decided { at, .. } if at.stamp.lineage != self.replica.store().lineage_id() => {}
             PeerMessage::Decided { after, at, records } => self.replica.apply(after, at, records, &mut self.outbox),
-            PeerMessage::ReportWanted { round } => {
+            PeerMessage::ReportRequest { round } => {
                 let report = self.replica.report().clone();
                 self.outbox.send(from, PeerMessage::Reported { round, report });
             }
@@ -103,7 +103,7 @@ impl Control {
                 probe.into_iter().for_each(|probe| self.outbox.push(probe));
             }
             PeerMessage::Probed { request, target, alive } => {
-                let event = view::Event::Probed { by: from, node: target, request, alive };
+                let event = view::Event::IndirectProbeResult { by: from, node: target, request, alive };
                 self.nodes.handle_view_event(event, now.time);
             }
             PeerMessage::Silent { node } => {
@@ -117,8 +117,8 @@ impl Control {
             PeerMessage::Inherited { lease, stamp, digest } => self.handle_claim(from, lease, stamp, digest),
             PeerMessage::Tombstones { asked } => self.replica.confirm_tombstones(from, &asked, &mut self.outbox),
             PeerMessage::TombstonesHeld { held } => self.garbage_collector.handle_confirmation(from, &held),
-            PeerMessage::Farewell { restarting } => {
-                self.nodes.handle_view_event(view::Event::Farewell { node: from, restarting }, now.time);
+            PeerMessage::Departure { restarting } => {
+                self.nodes.handle_view_event(view::Event::Departure { node: from, restarting }, now.time);
             }
             // Only a record can remove this node. If there is one, anti-entropy brings it; otherwise the message was a
             // mistake.
@@ -235,7 +235,7 @@ impl Control {
             return;
         }
         // A delayed copy must not be applied in a later epoch, because its sender may have abandoned it.
-        if self.uses(LeaseId::CATALOG, now.time) == Some(origin.epoch) {
+        if self.writable_epoch(LeaseId::CATALOG, now.time) == Some(origin.epoch) {
             self.requests.accept(origin, write, &mut self.proposer, &mut self.outbox);
         } else {
             self.requests.forward(origin, write, self.leadership.leases(), &self.nodes, &mut self.outbox);

@@ -14,12 +14,12 @@ use crate::core::membership::nodes::Nodes;
 use crate::core::membership::roles::Roles;
 use crate::core::node::drain_status;
 use crate::core::recovery::{self, Recovered};
-use crate::core::telemetry::News;
+use crate::core::telemetry::TelemetryBatch;
 use crate::core::{Control, diagnostics, keys};
 use crate::drain::DrainStatus;
 use crate::lease::Leases;
 use crate::overlay::Attachment;
-use crate::stale_state::lineage_switch::LeftBehind;
+use crate::stale_state::lineage_switch::LostChanges;
 use crate::store::Store;
 
 impl Control {
@@ -39,7 +39,7 @@ impl Control {
     }
 
     /// Returns the status that this node reports of itself.
-    pub fn own_status(&self) -> &NodeStatus {
+    pub fn local_status(&self) -> &NodeStatus {
         self.status.get()
     }
 
@@ -59,7 +59,7 @@ impl Control {
     }
 
     /// Returns the changes that this node had and that were lost in recoveries.
-    pub fn left_behind(&self) -> Option<&LeftBehind> {
+    pub fn lost_changes(&self) -> Option<&LostChanges> {
         self.replica.lineage_switch().lost_changes()
     }
 
@@ -83,7 +83,7 @@ impl Control {
     }
 
     /// Returns the epoch of a lease if this node holds it and has caught up, so that it may write under the lease.
-    pub fn uses(&self, lease: LeaseId, now: Time) -> Option<u64> {
+    pub fn writable_epoch(&self, lease: LeaseId, now: Time) -> Option<u64> {
         self.leadership.writable_epoch(lease, self.replica.store(), now)
     }
 
@@ -98,7 +98,7 @@ impl Control {
     }
 
     /// Returns the longest time for which the replicated state of a connected node has differed from this node's state.
-    pub fn disagrees_for(&self, now: Time) -> Duration {
+    pub fn diverged_for(&self, now: Time) -> Duration {
         self.sessions.disagrees_for(now)
     }
 
@@ -125,8 +125,8 @@ impl Control {
         recovery::check_allowed(self.store(), &self.nodes, self.leases(), answering, now)
     }
 
-    /// Returns the initial state of the lineage that [`crate::core::Action::Succeed`] requests.
-    pub fn succeed(&self, now: Now, random: u64) -> Result<Recovered, WriteError> {
+    /// Returns the initial state of the lineage that [`crate::core::Action::BeginLineage`] requests.
+    pub fn supersede_strays(&self, now: Now, random: u64) -> Result<Recovered, WriteError> {
         let strays = self.strays.to_supersede();
         if strays.is_empty() || !self.leadership.decides_alone(self.store(), now.time) {
             return Err(WriteError::NoQuorum(
@@ -159,7 +159,7 @@ impl Control {
     }
 
     /// Returns what happened since the last call.
-    pub fn take_news(&mut self) -> News {
+    pub fn take_telemetry(&mut self) -> TelemetryBatch {
         let mut telemetry = std::mem::take(&mut self.outbox.telemetry);
         telemetry.counts.renewals = self.leadership.take_renewals();
         telemetry.counts.suspicions_refuted = self.nodes.take_refuted();
@@ -167,7 +167,7 @@ impl Control {
     }
 
     /// Returns a warning for each current problem of this node.
-    pub fn troubles(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<String> {
         let store = self.store();
         let mut warnings =
             Vec::from_iter(self.rollback.warning().or_else(|| diagnostics::lagging_voter(self.leases())));

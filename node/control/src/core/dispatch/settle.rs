@@ -18,7 +18,7 @@ use crate::core::shard::lease_handover;
 use crate::core::shard::planner::Reconciled;
 use crate::core::telemetry::Notice;
 use crate::lease;
-use crate::stale_state::disk_trust::Recollection;
+use crate::stale_state::disk_trust::DiskTrust;
 use crate::task::AgentAction;
 use crate::view::{self, Health};
 
@@ -111,10 +111,10 @@ impl Control {
                     let address = self.nodes.address_of(node, self.replica.store());
                     self.outbox.push(Action::Probe { node, address, request });
                 }
-                view::Action::AskProbe { via, node, request } => {
+                view::Action::IndirectProbe { via, node, request } => {
                     self.outbox.send(via, PeerMessage::Probe { request, target: node });
                 }
-                view::Action::TellManagers { node } => {
+                view::Action::ReportSilent { node } => {
                     self.outbox.broadcast(self.nodes.managers(), PeerMessage::Silent { node });
                 }
                 view::Action::Health { node, health } => {
@@ -141,8 +141,8 @@ impl Control {
         if health.is_gone() {
             self.sessions.forget(node);
         }
-        let wiring = self.nodes.wiring();
-        if health == Health::Failed && wiring.is_hub(node) && wiring.is_hub(self.me) {
+        let topology = self.nodes.topology();
+        if health == Health::Failed && topology.is_hub(node) && topology.is_hub(self.me) {
             // The spokes that follow that manager would hear of it only when their own links time out.
             self.outbox.broadcast(self.nodes.connected().keys().copied(), PeerMessage::Silent { node });
         }
@@ -153,7 +153,7 @@ impl Control {
     fn verify_disk(&mut self, now: Now) -> bool {
         let is_verified = self.rollback.verify(self.leadership.voters(), self.catch_up.is_synced());
         if is_verified {
-            self.leadership.handle_lease_event(lease::Event::Recollection(Recollection::Whole), now.time);
+            self.leadership.handle_lease_event(lease::Event::DiskTrust(DiskTrust::Trusted), now.time);
             // The new stamp distinguishes this start from a forgotten one with the same incarnation.
             self.publish_status();
         }

@@ -40,7 +40,7 @@ fn admit(role: Role) -> Write {
 }
 
 fn next_edition(control: &Control) -> Write {
-    let mut cluster = control.store().cluster().unwrap().next_edition();
+    let mut cluster = control.store().cluster().unwrap().next_key_generation();
     cluster.root_pem = format!("root {}", cluster.key_generation);
     cluster.keys = [(ME, vec![1])].into();
     Write::UpdateCluster { cluster: Box::new(cluster) }
@@ -49,7 +49,7 @@ fn next_edition(control: &Control) -> Write {
 #[test]
 fn demoting_a_manager_rotates_the_keys() {
     let (mut control, mut disk) = holder();
-    let quiet = |actions: &[Action]| !actions.iter().any(|action| matches!(action, Action::Rotate));
+    let quiet = |actions: &[Action]| !actions.iter().any(|action| matches!(action, Action::RotateKeys));
     let admitted = write(&mut control, &mut disk, admit(Role::Worker), 4_000);
     assert!(quiet(&admitted) && !is_rotation_due(control.store()));
     assert!(!may_have_key(control.store(), OTHER), "it is a worker");
@@ -71,7 +71,10 @@ fn demoting_a_manager_rotates_the_keys() {
     assert!(!is_rotation_due(control.store()) && control.roles().is_outdated());
     assert!(control.is_rotation_under_way(), "this node still has its old credential");
     assert_eq!(control.store().cluster().unwrap().former_roots, [""]);
-    control.handle_event(Event::Granted(RoleGrant { role: Role::Manager, index: 1, key_generation: 2 }), at(6_200));
+    control.handle_event(
+        Event::CertificateChanged(RoleGrant { role: Role::Manager, index: 1, key_generation: 2 }),
+        at(6_200),
+    );
     assert!(!control.roles().is_outdated() && !control.is_rotation_under_way());
 }
 
@@ -83,7 +86,7 @@ fn a_manager_that_is_not_connected_is_listed_and_gets_the_key_later() {
     let owners = next_owners(control.store(), |node| (node == ME).then_some(()));
     assert_eq!(owners, [(ME, Some(())), (OTHER, None)].into());
     let next = |keys: &[(NodeId, Vec<u8>)]| {
-        let mut cluster = control.store().cluster().unwrap().next_edition();
+        let mut cluster = control.store().cluster().unwrap().next_key_generation();
         cluster.root_pem = "another root".to_owned();
         cluster.keys = keys.iter().cloned().collect();
         Write::UpdateCluster { cluster: Box::new(cluster) }
@@ -304,7 +307,10 @@ fn only_managers_are_locked_with_the_current_key() {
     let next = next_edition(&control);
     write(&mut control, &mut disk, next, 5_000);
     assert_eq!(control.roles().wanted_lock(), Some(3), "another key_generation changes nothing");
-    control.handle_event(Event::Granted(RoleGrant { role: Role::Worker, index: 9, key_generation: 2 }), at(5_200));
+    control.handle_event(
+        Event::CertificateChanged(RoleGrant { role: Role::Worker, index: 9, key_generation: 2 }),
+        at(5_200),
+    );
     assert_eq!(control.roles().wanted_lock(), None);
 }
 
@@ -337,7 +343,7 @@ fn the_only_manager_with_the_keys_is_not_demoted() {
 
 #[test]
 fn the_unlock_key_is_replaced_when_it_is_wanted() {
-    use Relocking::{Drop, Keep, Replace};
+    use UnlockKeyChange::{Drop, Keep, Replace};
     for (was, is, rotates, want) in [
         (false, false, false, Some(Keep)),
         (false, true, false, Some(Replace)),
@@ -348,6 +354,6 @@ fn the_unlock_key_is_replaced_when_it_is_wanted() {
         (true, false, true, None),
         (false, false, true, None),
     ] {
-        assert_eq!(Relocking::decide(was, is, rotates).ok(), want, "{was} {is} {rotates}");
+        assert_eq!(UnlockKeyChange::decide(was, is, rotates).ok(), want, "{was} {is} {rotates}");
     }
 }

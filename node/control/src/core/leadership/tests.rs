@@ -35,7 +35,7 @@ fn a_lease_is_used_from_the_end_of_catching_up_until_it_is_given_back() {
     assert!(leadership.leases().held(shard, now).is_some() && leadership.writable_epoch(shard, &store, now).is_none());
     assert_eq!(leadership.become_ready().len(), LeaseId::all().count() - 1, "all shards");
     assert_eq!(leadership.writable_epoch(shard, &store, now), Some(1));
-    assert_eq!(leadership.writable_epoch(shard, &store, now + lease::LEASE), None, "it was not renewed");
+    assert_eq!(leadership.writable_epoch(shard, &store, now + lease::GRANT_DURATION), None, "it was not renewed");
 
     assert!(leadership.may_propose(&store, now) && leadership.writable_epoch(LeaseId::CATALOG, &store, now).is_none());
     leadership.set_catalog_ready();

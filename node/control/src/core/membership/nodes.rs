@@ -10,8 +10,8 @@ use shoal_protocol::{NodeId, Now, Time};
 
 use crate::core::event::Action;
 use crate::store::Store;
+use crate::topology::Topology;
 use crate::view::{self, Health, View};
-use crate::wiring::Wiring;
 
 /// Upper bound on simultaneous probes for other nodes. Further requests are ignored, which counts as no information.
 const PROBES_MAX: usize = 64;
@@ -88,8 +88,8 @@ impl Nodes {
     }
 
     /// Returns the members and their links.
-    pub fn wiring(&self) -> &Wiring {
-        self.view.wiring()
+    pub fn topology(&self) -> &Topology {
+        self.view.topology()
     }
 
     /// Returns whether this node is a spoke of a star.
@@ -127,7 +127,7 @@ impl Nodes {
 
     /// Returns whether this node hears a majority of the voters. Only then may it declare other nodes failed.
     pub fn hears_majority(&self) -> bool {
-        self.view.hears_majority()
+        self.view.reaches_majority()
     }
 
     /// Returns the nodes that other nodes reach and this one does not.
@@ -230,7 +230,7 @@ impl Nodes {
         store: &Store,
         now: Time,
     ) -> Option<Action> {
-        if self.probes.len() >= PROBES_MAX || store.node(node).is_none() || !self.view.judges(now) {
+        if self.probes.len() >= PROBES_MAX || store.node(node).is_none() || !self.view.is_locally_healthy(now) {
             return None;
         }
         // These probe IDs have the highest bit set, so they never collide with those of the view.
@@ -244,7 +244,7 @@ impl Nodes {
     pub(crate) fn probed(&mut self, node: NodeId, request: u64, alive: bool, now: Time) -> Option<(NodeId, u64)> {
         let asked = self.probes.remove(&request);
         if asked.is_none() {
-            self.view.handle_event(view::Event::Probe { node, request, alive }, now);
+            self.view.handle_event(view::Event::ProbeResult { node, request, alive }, now);
         }
         asked
     }
@@ -257,8 +257,9 @@ impl Nodes {
             listed = self.addresses.keys().copied().collect();
         }
         listed.remove(&self.me);
-        let wiring = self.wiring();
-        let far: BTreeSet<NodeId> = listed.iter().copied().filter(|node| !wiring.are_near(self.me, *node)).collect();
+        let topology = self.topology();
+        let far: BTreeSet<NodeId> =
+            listed.iter().copied().filter(|node| !topology.are_linked(self.me, *node)).collect();
         let known = listed.into_iter().map(|node| {
             let reported = store.node_status(node).and_then(|status| status.address);
             // A far node is dialled only once, while a client waits, so an earlier address must not be in the way.
@@ -266,6 +267,6 @@ impl Nodes {
             (node, reached.into_iter().flatten().copied().chain(reported).collect())
         });
         let known = known.collect();
-        Action::Peers { known, far, is_star: wiring.is_star(), banned: store.banned().collect() }
+        Action::Peers { known, far, is_star: topology.is_star(), banned: store.banned().collect() }
     }
 }

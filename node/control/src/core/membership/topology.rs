@@ -9,12 +9,12 @@ use super::roles::Roles;
 use crate::core::event::{Action, Trust};
 use crate::core::outbox::Outbox;
 use crate::store::Store;
+use crate::topology::Topology;
 use crate::view;
-use crate::wiring::Wiring;
 
 /// Tracks whether the view and the transport have the current topology.
 #[derive(Debug)]
-pub(crate) struct Topology {
+pub(crate) struct TopologyTracker {
     mesh_limit: usize,
     /// The last [`Trust`] that the shells got.
     trust: Trust,
@@ -24,7 +24,7 @@ pub(crate) struct Topology {
     are_links_stale: bool,
 }
 
-impl Topology {
+impl TopologyTracker {
     pub(crate) fn new(mesh_limit: usize) -> Self {
         Self { mesh_limit, trust: Trust::default(), are_members_stale: true, are_links_stale: true }
     }
@@ -39,7 +39,7 @@ impl Topology {
         self.are_links_stale = true;
     }
 
-    /// Returns whether [`Topology::update_links`] has something to do.
+    /// Returns whether [`TopologyTracker::update_links`] has something to do.
     pub(crate) fn are_links_stale(&self) -> bool {
         self.are_links_stale
     }
@@ -59,10 +59,11 @@ impl Topology {
         let reads =
             |node| store.node_status(node).and_then(|status| Level::from_version(&status.version)).unwrap_or(level);
         let is_older = |node| level < Level::STAR && reads(node) < Level::STAR;
-        let wiring = Wiring::new(store.listed().chain([nodes.me()]).collect(), self.mesh_limit, is_manager, is_older);
-        if wiring != *nodes.wiring() {
+        let topology =
+            Topology::new(store.listed().chain([nodes.me()]).collect(), self.mesh_limit, is_manager, is_older);
+        if topology != *nodes.topology() {
             self.are_links_stale = true;
-            nodes.handle_view_event(view::Event::Members(wiring), now);
+            nodes.handle_view_event(view::Event::Members(topology), now);
         }
         true
     }

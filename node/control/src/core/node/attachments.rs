@@ -9,14 +9,14 @@ use shoal_protocol::object::network::{Block, NetworkRequest, NetworkState};
 use shoal_protocol::spec::{NetworkAttachment, NodeNetwork};
 use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, ServiceId, TaskId, TaskState, Time};
 
-use crate::allocator::shares::{free, is_tight};
-use crate::overlay::assigned::AssignedAddresses;
+use crate::allocator::shares::{count_free, is_nearly_full};
+use crate::overlay::addresses::AssignedAddresses;
 use crate::overlay::plan::Templates;
-use crate::overlay::resting::Resting;
+use crate::overlay::quarantine::Quarantine;
 use crate::overlay::standalone::{Standalone, Standalones};
 use crate::overlay::{self, Attachment, MTU_DEFAULT, Plan};
 use crate::store::Store;
-use crate::task::{Agent, Wanted};
+use crate::task::{Agent, Assignment};
 use crate::view::Health;
 
 /// Timeout for the managers to allocate more addresses. After it, addresses in cooldown are reused.
@@ -27,7 +27,7 @@ const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Attachments {
     me: NodeId,
     assigned: AssignedAddresses,
-    resting: Resting,
+    resting: Quarantine,
     /// The time since which a container has waited for an address while others are in cooldown.
     waits_since: Option<Time>,
     standalones: Standalones,
@@ -45,7 +45,7 @@ pub(crate) struct Attached {
 impl Attachments {
     pub(crate) fn new(me: NodeId) -> Self {
         let assigned = AssignedAddresses::default();
-        let resting = Resting::default();
+        let resting = Quarantine::default();
         Self { me, assigned, resting, waits_since: None, standalones: Standalones::default() }
     }
 
@@ -61,7 +61,7 @@ impl Attachments {
 
     /// Updates the standalone containers that the engine has. Returns the attachments of those that run.
     pub(crate) fn found_standalone(&mut self, found: BTreeMap<TaskId, Standalone>, store: &Store) -> Vec<Attachment> {
-        self.standalones.found(found, &mut self.assigned);
+        self.standalones.set_containers(found, &mut self.assigned);
         let running = self.standalones.running();
         running.filter_map(|(network, address)| attachment(store, network, address).ok()).collect()
     }
@@ -99,7 +99,7 @@ impl Attachments {
     /// Gives addresses to the tasks that should run on this node, as far as there are any.
     pub(crate) fn attach(
         &mut self,
-        wanted: &mut BTreeMap<TaskId, Wanted>,
+        wanted: &mut BTreeMap<TaskId, Assignment>,
         agent: &Agent,
         store: &Store,
         now: Time,
@@ -108,9 +108,10 @@ impl Attachments {
             return Attached::default(); // the addresses of existing containers are not known yet
         }
         let before = self.assigned.clone();
-        self.assigned.retain(|id| self.standalones.has(id) || agent.may_run(id).unwrap_or(wanted.contains_key(&id)));
+        self.assigned
+            .retain(|id| self.standalones.contains(id) || agent.may_run(id).unwrap_or(wanted.contains_key(&id)));
         let is_allocation_overdue = self.is_allocation_overdue(now);
-        self.resting.follow(&self.assigned, |network| !is_allocation_overdue && may_cool_down(store, network), now);
+        self.resting.update(&self.assigned, |network| !is_allocation_overdue && may_cool_down(store, network), now);
         let me = self.me;
         let resting = &self.resting;
         let mut assigner = Assigner { store, me, assigned: &mut self.assigned, resting, missing: BTreeMap::new() };
@@ -123,7 +124,7 @@ impl Attachments {
                 wanted.attachments = assigner.attach(*task, wanted.service, &template.networks);
             }
         }
-        self.standalones.place(|id, network| assigner.assign(id, None, network));
+        self.standalones.assign_reserved(|id, network| assigner.assign(id, None, network));
         let missing = assigner.missing;
         self.resting.record(&self.assigned, |task| wanted.get(&task).map(|wanted| wanted.service));
         let is_blocked_by_cooldown = missing.keys().any(|network| self.resting.count(*network) > 0);
@@ -143,9 +144,9 @@ impl Attachments {
     }
 
     fn demand_in(&self, network: ObjectId, missing: u32, store: &Store) -> NetworkDemand {
-        let used = self.assigned.within(network).map_or(0, BTreeMap::len) + self.resting.count(network);
+        let used = self.assigned.in_network(network).map_or(0, BTreeMap::len) + self.resting.count(network);
         let addresses = used as u32 + missing;
-        let standalone = self.standalones.within(network);
+        let standalone = self.standalones.in_network(network);
         let mut demand = NetworkDemand { addresses, standalone, ..NetworkDemand::default() };
         let record = store.shares(network).zip(store.stamp(&Key::Shares(network)));
         let block = store.network(network).and_then(NetworkState::block_in_use);
@@ -153,8 +154,8 @@ impl Attachments {
             let kept = usable(store, self.me, network);
             // A share that was given back is not used again, because another node may have it already.
             demand.returned = shares.of_node(self.me).iter().filter(|share| !kept.contains(share)).copied().collect();
-            if is_tight(&block, shares) {
-                demand.returned.extend(self.assigned.spare(network, &kept, addresses.into()));
+            if is_nearly_full(&block, shares) {
+                demand.returned.extend(self.assigned.unused_shares(network, &kept, addresses.into()));
             }
             if !demand.returned.is_empty() {
                 demand.seen = stamp;
@@ -169,7 +170,7 @@ struct Assigner<'a> {
     store: &'a Store,
     me: NodeId,
     assigned: &'a mut AssignedAddresses,
-    resting: &'a Resting,
+    resting: &'a Quarantine,
     /// The number of addresses that are missing in each network.
     missing: BTreeMap<ObjectId, u32>,
 }
@@ -196,10 +197,11 @@ impl Assigner<'_> {
         let known = self.store.object(Kind::Network, id).zip(block);
         let (head, block) = known.ok_or_else(|| format!("the record of network {id} has not arrived yet"))?;
         let may_have = |address| self.resting.is_free(id, address, service);
-        let Some(address) = self.assigned.give(id, task, &usable(self.store, self.me, id), may_have) else {
+        let Some(address) = self.assigned.assign(id, task, &usable(self.store, self.me, id), may_have) else {
             *self.missing.entry(id).or_default() += 1;
             let shares = self.store.shares(id).cloned().unwrap_or_default();
-            let reason = if free(&block, &shares).0 == 0 { "no address is free" } else { "waiting for an address" };
+            let reason =
+                if count_free(&block, &shares).0 == 0 { "no address is free" } else { "waiting for an address" };
             return Err(format!("{reason} in network {} ({})", head.name, block.subnet));
         };
         attachment(self.store, id, address)
@@ -210,14 +212,15 @@ impl Assigner<'_> {
 fn may_cool_down(store: &Store, network: ObjectId) -> bool {
     let block = store.network(network).and_then(NetworkState::block_in_use);
     let shares = store.shares(network);
-    store.level() >= Level::NETWORKS && block.zip(shares).is_some_and(|(block, shares)| !is_tight(&block, shares))
+    store.level() >= Level::NETWORKS && block.zip(shares).is_some_and(|(block, shares)| !is_nearly_full(&block, shares))
 }
 
 /// Returns the attachment to a network for an address in it.
 fn attachment(store: &Store, id: ObjectId, address: Ipv4Addr) -> Result<Attachment, String> {
     let known = store.object(Kind::Network, id).zip(store.network(id));
     let (head, state) = known.ok_or_else(|| format!("the record of network {id} has not arrived yet"))?;
-    let Block { subnet, gateway, .. } = state.blocks.into_iter().find(|block| block.subnet.holds(address)).ok_or("")?;
+    let Block { subnet, gateway, .. } =
+        state.blocks.into_iter().find(|block| block.subnet.contains(address)).ok_or("")?;
     let spec = NetworkRequest::read(&head.spec).map_err(|error| error.to_string())?;
     let mtu = spec.mtu().unwrap_or(MTU_DEFAULT);
     let name = head.name.clone();
@@ -245,8 +248,8 @@ mod tests {
     use crate::core::testing::{Disk, at, run, run_with_actions, single_manager};
     use crate::core::{Action, Control, Event};
     use crate::overlay::Lookup;
-    use crate::overlay::resting::REST;
-    use crate::overlay::standalone::{RESERVED_FOR, StandalonePlace};
+    use crate::overlay::quarantine::QUARANTINE_PERIOD;
+    use crate::overlay::standalone::{RESERVED_FOR, StandaloneEndpoint};
 
     const NETWORK: ObjectId = ObjectId(5);
     const CLOSED: ObjectId = ObjectId(6);
@@ -268,7 +271,7 @@ mod tests {
                 plan: Plan::default(),
             };
             node.control.handle_event(Event::Standalone(BTreeMap::new()), at(0));
-            node.control.handle_event(Event::Found(Vec::new()), at(0));
+            node.control.handle_event(Event::ContainersFound(Vec::new()), at(0));
             node.advance(100);
             for (id, spec) in [
                 (NETWORK, r#"{"Name":"ov","Driver":"overlay","Attachable":true}"#),
@@ -309,8 +312,8 @@ mod tests {
         fn find(&mut self, containers: &[(u128, Ipv4Addr, &[&str])]) {
             let container = |(id, address, names): &(u128, Ipv4Addr, &[&str])| {
                 let names = names.iter().map(|name| (*name).to_owned()).collect();
-                let places = BTreeMap::from([(NETWORK, StandalonePlace { address: *address, names })]);
-                (TaskId(*id), Standalone { places, servers: None })
+                let places = BTreeMap::from([(NETWORK, StandaloneEndpoint { address: *address, names })]);
+                (TaskId(*id), Standalone { endpoints: places, servers: None })
             };
             let found = containers.iter().map(container).collect();
             self.control.handle_event(Event::Standalone(found), at(self.time));
@@ -318,7 +321,7 @@ mod tests {
         }
 
         fn look_up(&self, name: &str) -> Lookup {
-            self.plan.look_up(TaskId(70), name)
+            self.plan.resolve(TaskId(70), name)
         }
     }
 
@@ -336,7 +339,7 @@ mod tests {
         for (name, want) in [("shop", 2), ("0a0b", 2), ("buy", 2), ("shop.ov", 2)] {
             assert_eq!(node.look_up(name), Lookup::Addresses(vec![address(want)]), "{name}");
         }
-        assert_eq!(node.plan.name_of(TaskId(70), address(2)), Some(Some("shop.ov".to_owned())));
+        assert_eq!(node.plan.reverse_lookup(TaskId(70), address(2)), Some(Some("shop.ov".to_owned())));
         let refused = node.write(Write::RemoveObject { kind: Kind::Network, id: NETWORK });
         let text = format!("network {NETWORK} is in use by container shop on node ");
         assert_eq!(refused, Err(WriteError::Precondition(text)));
@@ -347,7 +350,7 @@ mod tests {
         assert_eq!(node.reserve(3, &[]), None);
         node.find(&[]);
         assert_eq!(node.reserve(4, &[NETWORK]), Some(Ok(vec![address(5)])), "others may remember the address");
-        node.advance(REST.as_millis() as u64);
+        node.advance(QUARANTINE_PERIOD.as_millis() as u64);
         assert_eq!(node.reserve(5, &[NETWORK]), Some(Ok(vec![address(2)])), "nobody does any more");
         node.advance(RESERVED_FOR.as_millis() as u64);
         assert_eq!(node.control.reserved(TaskId(2)), None, "no container came");

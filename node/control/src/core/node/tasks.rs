@@ -14,8 +14,8 @@ use crate::store::Store;
 use crate::store::key_kinds::lease_of;
 use crate::task::admission::Capacity;
 use crate::task::{
-    Agent, AgentAction, DriverCall, DriverReport, Farewell, Found, FoundState, NodeIdentity, ServiceAnnotations,
-    Wanted, plan,
+    Agent, AgentAction, Assignment, DriverCall, DriverReport, FoundContainer, FoundState, NodeIdentity, PreStop,
+    ServiceAnnotations, plan,
 };
 use crate::view::Health;
 
@@ -39,7 +39,7 @@ impl Tasks {
     pub(crate) fn new(boot: &Boot, store: &Store) -> Self {
         let mut agent = Agent::new(NodeIdentity::new(boot.me, boot.cluster, &boot.status));
         let ended = store.reports_of(boot.me).filter(|(_, report)| report.state.is_terminal());
-        agent.recall(ended.map(|(task, report)| (task, report.clone())).collect());
+        agent.restore_reports(ended.map(|(task, report)| (task, report.clone())).collect());
         Self {
             me: boot.me,
             agent,
@@ -57,7 +57,7 @@ impl Tasks {
     }
 
     /// Takes the containers that the driver found when the daemon started.
-    pub(crate) fn handle_found(&mut self, found: Vec<Found>, now: Now) {
+    pub(crate) fn handle_found(&mut self, found: Vec<FoundContainer>, now: Now) {
         // Addresses of ended containers may belong to others by now, so ended containers are left out. Running
         // containers come last: their addresses count, not those of containers that never started.
         let created = found.iter().filter(|found| matches!(found.state, FoundState::Created));
@@ -145,7 +145,7 @@ impl Tasks {
     }
 
     /// Returns every task that a slot assigns to this node.
-    fn wanted(&mut self, store: &Store) -> BTreeMap<TaskId, Wanted> {
+    fn wanted(&mut self, store: &Store) -> BTreeMap<TaskId, Assignment> {
         let mut templates = BTreeMap::new();
         let mut wanted = BTreeMap::new();
         for (service, slot, task) in store.slots_on(self.me) {
@@ -167,7 +167,8 @@ impl Tasks {
             let desired = task.desired;
             let annotations = annotations(store, service, task.index);
             let attachments = Ok(Vec::new());
-            let place = Wanted { service, slot, desired, template, annotations, attachments, ports, generic, fenced };
+            let place =
+                Assignment { service, slot, desired, template, annotations, attachments, ports, generic, fenced };
             wanted.insert(task.id, place);
         }
         self.templates = templates;
@@ -200,7 +201,7 @@ pub(crate) fn skip_drain_if_last(
     store: &Store,
     health: impl Fn(NodeId) -> Health,
 ) -> DriverCall {
-    let DriverCall::Stop { task, grace, farewell } = call else { return call };
+    let DriverCall::Stop { task, grace, pre_stop } = call else { return call };
     let service = store.report(me, task).map(|report| report.service);
     let slots = service.into_iter().flat_map(|service| store.slots(service)).flat_map(|(_, slot)| &slot.tasks);
     let mut others = slots.filter(|other| other.id != task && other.desired == TaskState::Running);
@@ -210,7 +211,7 @@ pub(crate) fn skip_drain_if_last(
             !is_lost && store.report(node, other.id).is_none_or(|report| report.state <= TaskState::Running)
         })
     });
-    DriverCall::Stop { task, grace, farewell: if has_others { farewell } else { Farewell::default() } }
+    DriverCall::Stop { task, grace, pre_stop: if has_others { pre_stop } else { PreStop::default() } }
 }
 
 #[cfg(test)]

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
     use crate::core::testing::{Disk, ME, at, run_with_actions, single_manager};
     use crate::core::{Control, Event};
-    use crate::task::life::Life;
+    use crate::task::lifecycle::Lifecycle;
     use crate::view;
 
     const OTHER: NodeId = NodeId(2);
@@ -139,7 +139,7 @@ mod tests {
     fn a_node_that_starts_leaves_its_networks_until_it_has_heard_of_all_tasks() {
         let mut control = single_manager(NodeStatus::default());
         assert!(waits(&control, 1), "its own containers are not known yet");
-        control.handle_event(Event::Found(Vec::new()), at(1));
+        control.handle_event(Event::ContainersFound(Vec::new()), at(1));
         assert!(!waits(&control, 1), "there is nobody else");
         let spec = r#"{"Role":"worker","Availability":"active"}"#.to_owned();
         let node = Value::Node(NodeObject { index: 1, created: WallTime(0), updated: WallTime(0), spec });
@@ -154,9 +154,9 @@ mod tests {
         assert!(waits(&control, 1));
         assert!(!waits(&control, 2_000), "it does not wait for ever");
         run_with_actions(&mut control, &mut Disk::default(), 2, 100);
-        control.nodes.handle_view_event(view::Event::Heard { node: OTHER }, Time(102));
+        control.nodes.handle_view_event(view::Event::FrameReceived { node: OTHER }, Time(102));
         assert!(waits(&control, 102), "it has not said yet how its task is");
-        let life = Life::assigned(ServiceId(1), SlotName::Replica(1), at(102));
+        let life = Lifecycle::assigned(ServiceId(1), SlotName::Replica(1), at(102));
         let report = Value::TaskReport(life.status);
         control.replica.store_mut().put(Key::TaskStatus(OTHER, TaskId(1)), stamp, OTHER, Some(&report)).unwrap();
         assert!(!waits(&control, 102));

@@ -44,7 +44,7 @@ pub(crate) fn handle_digest(
 ) {
     let mine = store.digest();
     sessions.handle_digest(from, theirs, mine, now, &mut outbox.telemetry.counts);
-    if nodes.is_spoke() || nodes.wiring().is_spoke(from) {
+    if nodes.is_spoke() || nodes.topology().is_spoke(from) {
         sessions.debounce_difference(from, (theirs, mine), now);
     }
     if theirs != mine && roles::vouches_for_root(store, nodes, from) {

@@ -3,15 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_protocol::catalog::Report;
+use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::lease::{SetVersion, VoterSet};
 use shoal_protocol::{NodeId, Time};
 
 use super::replica::Replica;
 use super::sync_sessions::SyncSessions;
-use crate::catalog::Next;
+use crate::catalog::TakeoverStep;
 use crate::core::catalog::quorum_read::QuorumRead;
-use crate::core::event::Room;
+use crate::core::event::SpaceNeeded;
 use crate::core::outbox::{AfterPersist, Outbox};
 
 /// The node's progress in merging the states that it needs.
@@ -127,7 +127,7 @@ impl CatchUp {
     }
 
     /// Adds a node's report if it belongs to one of the quorum reads.
-    pub(crate) fn handle_report(&mut self, from: NodeId, number: u64, report: &Report) {
+    pub(crate) fn handle_report(&mut self, from: NodeId, number: u64, report: &HistoryReport) {
         self.joining.values_mut().for_each(|joining| joining.read.handle_report(from, number, report));
     }
 
@@ -146,9 +146,9 @@ impl CatchUp {
             let from: Vec<NodeId> = joining.from.iter().copied().chain([self.me]).collect();
             let asked = (&from[..], joining.need + 1);
             let next = joining.read.advance(asked, replica, sessions, outbox, now);
-            if let (true, Next::Finish(candidate)) = (joining.is_complete(), next) {
+            if let (true, TakeoverStep::Finish(candidate)) = (joining.is_complete(), next) {
                 replica.inherit(candidate, outbox);
-                outbox.persist_now(AfterPersist::Vote { version }, Room::ForRecords);
+                outbox.persist_now(AfterPersist::Vote { version }, SpaceNeeded::ForRecords);
             } else {
                 self.joining.insert(version, joining);
             }

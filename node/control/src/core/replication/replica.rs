@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use shoal_protocol::catalog::{Position, Proposal, Report};
+use shoal_protocol::catalog::{HistoryReport, Position, Proposal};
 use shoal_protocol::message::{AppendError, Summary, SyncMessage};
 use shoal_protocol::record::Record;
 use shoal_protocol::token::Role;
@@ -13,13 +13,13 @@ use crate::catalog::History;
 use crate::core::boot::Boot;
 use crate::core::catalog::disk_full;
 use crate::core::diagnostics::RefusedValues;
-use crate::core::event::{PersistBatch, Room};
+use crate::core::event::{PersistBatch, SpaceNeeded};
 use crate::core::outbox::{AfterPersist, Outbox};
 use crate::stale_state::collected_records;
 use crate::stale_state::lineage_switch::{self, LineageCheck, LineageSwitch};
 use crate::stale_state::rejected_records::RejectedRecords;
 use crate::store::key_kinds::lease_of;
-use crate::store::{Merged, PutError, Store, authority};
+use crate::store::{Merged, PutError, Store, authorize};
 
 /// The replicated state, with this node's position in the history of the catalog.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl Replica {
             me: boot.me,
             store,
             history: History::new(boot.catalog.clone().unwrap_or_default()),
-            lineage: LineageSwitch::new(boot.left_behind.clone()),
+            lineage: LineageSwitch::new(boot.lost_changes.clone()),
             rejected: RejectedRecords::default(),
             refused: RefusedValues::default(),
             is_fencing_disabled: boot.faults.no_fencing,
@@ -70,7 +70,7 @@ impl Replica {
     }
 
     /// Returns this node's position in the history of the catalog.
-    pub(crate) fn report(&self) -> &Report {
+    pub(crate) fn report(&self) -> &HistoryReport {
         self.history.report()
     }
 
@@ -135,7 +135,7 @@ impl Replica {
     /// changed.
     pub(crate) fn receive(&mut self, record: &Record, from: NodeId, role: Role, outbox: &mut Outbox) -> bool {
         let key = record.key;
-        if authority(record, from, role).is_err()
+        if authorize(record, from, role).is_err()
             || !self.accept_lineage(record, outbox)
             || collected_records::is_collected(&self.store, self.applied(), &key, record.stamp)
         {
@@ -171,14 +171,14 @@ impl Replica {
     }
 
     /// Stores a proposal as a voter. Returns the disk space that it needs.
-    pub(crate) fn append(&mut self, proposal: Proposal, outbox: &mut Outbox) -> Result<Room, AppendError> {
+    pub(crate) fn append(&mut self, proposal: Proposal, outbox: &mut Outbox) -> Result<SpaceNeeded, AppendError> {
         let is_growth = proposal.records.iter().any(|record| disk_full::record_needs_space(record, &self.store));
         let (decided, result) = self.history.append(proposal);
         for record in decided {
             self.apply_record(record, outbox);
         }
         outbox.save_report(self.history.report());
-        result.map(|()| if is_growth { Room::ForMore } else { Room::Reserve })
+        result.map(|()| if is_growth { SpaceNeeded::ForGrowth } else { SpaceNeeded::Reserve })
     }
 
     /// Takes over what the previous voters may have decided, before this node votes under a new set.
@@ -331,10 +331,7 @@ impl Replica {
 
     fn persist_lineage_switch(&self, removed: Vec<Key>, outbox: &mut Outbox) {
         let lost_changes = self.lineage.lost_changes().cloned();
-        outbox.persist(
-            PersistBatch { removed, left_behind: lost_changes, ..PersistBatch::default() },
-            AfterPersist::Background,
-        );
+        outbox.persist(PersistBatch { removed, lost_changes, ..PersistBatch::default() }, AfterPersist::Background);
     }
 }
 

@@ -79,6 +79,5 @@ fn inherited_records(store: &Store, lease: LeaseId, stamp: Stamp) -> (Vec<Key>, 
 fn is_complete(store: &Store, key: &Key) -> bool {
     let Key::Slot(service, name) = *key else { return true };
     let mut tasks = store.slot(service, name).into_iter().flat_map(|slot| &slot.tasks);
-    tasks
-        .all(|task| matches!(task.template, TemplateRef::Named(hash) if store.shared_template(service, hash).is_some()))
+    tasks.all(|task| matches!(task.template, TemplateRef::Hash(hash) if store.shared_template(service, hash).is_some()))
 }

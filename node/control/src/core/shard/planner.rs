@@ -21,7 +21,7 @@ use crate::core::outbox::Outbox;
 use crate::core::replication::replica::Replica;
 use crate::core::telemetry::Notice;
 use crate::core::throttle::Throttle;
-use crate::orchestrator::{self, Desired, Input, Plan, Sharers};
+use crate::orchestrator::{self, Desired, Input, Plan, VolumeSharers};
 use crate::scheduler::{Cluster, Node};
 use crate::store::Store;
 use crate::updater;
@@ -37,7 +37,7 @@ pub(crate) struct Planner {
     is_all_marked: bool,
     /// The times at which services have to be planned even if no record changes.
     deadlines: BTreeMap<ServiceId, Time>,
-    memory: BTreeMap<ServiceId, orchestrator::Memory>,
+    memory: BTreeMap<ServiceId, orchestrator::Observations>,
     throttle: Throttle,
     /// The cluster's rule for tasks with data, which is parsed once for all services that are due.
     waits_for_data: bool,
@@ -165,7 +165,7 @@ impl Planner {
         now: Now,
     ) -> Plan {
         let progress = store.progress(service);
-        let desired = match store.service(service).map(|object| Desired::now(object, progress)) {
+        let desired = match store.service(service).map(|object| Desired::parse(object, progress)) {
             Some(Ok(desired)) => Some(desired),
             // The spec of this service cannot be read, so its tasks stay as they are. Other services are not affected.
             Some(Err(_)) => return Plan::default(),
@@ -182,11 +182,11 @@ impl Planner {
         // Without the cluster's settings, the history keeps as many tasks as any setting allows.
         let history = store.cluster().map_or(TASK_HISTORY_MAX, |cluster| cluster.settings.task_history);
         let desired = desired.as_ref();
-        let prepares = store.level() >= Level::PREPARES;
+        let prepares = store.level() >= Level::PREPARED_SUCCESSORS;
         let slots = &slots;
         let report = &report;
         let waits_for_data = self.waits_for_data;
-        let sharers = &Sharers::find(service, store, cluster);
+        let sharers = &VolumeSharers::find(service, store, cluster);
         let input =
             Input { service, desired, slots, report, progress, history, prepares, waits_for_data, sharers, now };
         let memory = self.memory.entry(service).or_default();
@@ -291,7 +291,7 @@ mod tests {
         control.replica.store_mut().merge(&record);
         run(&mut control, &mut disk, 5_000, 2_000);
         assert_eq!(desired(&control), [TaskState::Running], "a newer version's service is nobody's to stop");
-        assert!(control.troubles()[0].contains(&format!("cannot read the record of service {ID}")));
+        assert!(control.warnings()[0].contains(&format!("cannot read the record of service {ID}")));
         let credentials = CredentialsChange::Keep;
         let update = Write::UpdateService { id: ID, version: 1, spec, rollback: false, credentials };
         let answers = write(&mut control, &mut disk, update, 7_000);

@@ -23,8 +23,8 @@ pub(super) fn share(store: &Store, service: ServiceId, mut slot: Slot, stamp: St
     }
     for task in &mut slot.tasks {
         let hash = match &task.template {
-            TemplateRef::Whole(json) => TemplateRef::hash_of(json),
-            TemplateRef::Named(hash) => *hash,
+            TemplateRef::Inline(json) => TemplateRef::hash_of(json),
+            TemplateRef::Hash(hash) => *hash,
         };
         let key = Key::template(service, hash);
         let known = store.shared_template(service, hash);
@@ -38,7 +38,7 @@ pub(super) fn share(store: &Store, service: ServiceId, mut slot: Slot, stamp: St
             };
             missing.insert(key, json);
         }
-        task.template = TemplateRef::Named(hash);
+        task.template = TemplateRef::Hash(hash);
     }
     (slot, missing)
 }

@@ -108,8 +108,8 @@ mod tests {
         relay.expire(Time(ms));
         relay.flush(control.store(), control.nodes(), &mut outbox, Time(ms));
         let name = |action| match action {
-            Action::Spread { to, message: PeerMessage::Absent { number: 1, .. } } if to == [SPOKE] => "absent",
-            Action::Spread { to, message: PeerMessage::Delta(_) } if to == [SPOKE] => "statuses",
+            Action::Broadcast { to, message: PeerMessage::Absent { number: 1, .. } } if to == [SPOKE] => "absent",
+            Action::Broadcast { to, message: PeerMessage::Delta(_) } if to == [SPOKE] => "statuses",
             other => panic!("{other:?}"),
         };
         std::iter::from_fn(|| outbox.pop()).map(name).collect()

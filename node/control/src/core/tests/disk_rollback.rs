@@ -9,7 +9,7 @@ use shoal_protocol::{Key, NodeId, Stamp};
 use crate::core::testing::{Disk, ME, at, boot, run};
 use crate::core::{Control, Event};
 use crate::stale_state::disk_rollback::INCARNATION_INTERVAL;
-use crate::stale_state::disk_trust::Recollection;
+use crate::stale_state::disk_trust::DiskTrust;
 use crate::store::Store;
 
 const OTHER: NodeId = NodeId(2);
@@ -35,22 +35,22 @@ fn receive_status(control: &mut Control, epoch: u64, seq: u64) {
     control.handle_event(Event::Message { from: OTHER, message: PeerMessage::Delta(vec![record]) }, at(10));
 }
 
-fn state(control: &Control) -> (Recollection, u64, u64) {
+fn state(control: &Control) -> (DiskTrust, u64, u64) {
     let reported = control.store().stamp(&Key::NodeStatus(ME)).unwrap();
-    (control.leadership.leases().recollection(), control.status.incarnation(), reported.epoch)
+    (control.leadership.leases().disk_trust(), control.status.incarnation(), reported.epoch)
 }
 
 #[test]
 fn a_restarted_voter_votes_once_it_knows_that_it_forgot_nothing() {
     let mut control = voter();
-    assert_eq!(state(&control), (Recollection::Unproven, 5, 5));
+    assert_eq!(state(&control), (DiskTrust::Unverified, 5, 5));
     assert!(!control.leadership.leases().is_ready());
     receive_status(&mut control, 4, 99);
-    assert_eq!(state(&control), (Recollection::Unproven, 5, 5), "that was an earlier start");
+    assert_eq!(state(&control), (DiskTrust::Unverified, 5, 5), "that was an earlier start");
     control.catch_up.set_synced();
     run(&mut control, &mut Disk::default(), 20, 200);
-    assert_eq!(state(&control), (Recollection::Whole, 5, 5));
-    assert!(control.leadership.leases().is_ready() && control.troubles().is_empty(), "{:?}", control.troubles());
+    assert_eq!(state(&control), (DiskTrust::Trusted, 5, 5));
+    assert!(control.leadership.leases().is_ready() && control.warnings().is_empty(), "{:?}", control.warnings());
 }
 
 #[test]
@@ -58,13 +58,13 @@ fn a_start_that_was_forgotten_is_noticed_even_if_it_had_the_same_number() {
     for (epoch, seq, want) in [(5, 1, 6), (5, 700, 6), (9, 1, 10)] {
         let mut control = voter();
         receive_status(&mut control, epoch, seq);
-        assert_eq!(state(&control), (Recollection::Partial, want, want), "{epoch}.{seq}");
+        assert_eq!(state(&control), (DiskTrust::RolledBack, want, want), "{epoch}.{seq}");
         receive_status(&mut control, epoch + 3, seq);
-        assert_eq!(state(&control), (Recollection::Partial, epoch + 4, epoch + 4), "another node knew of a later one");
+        assert_eq!(state(&control), (DiskTrust::RolledBack, epoch + 4, epoch + 4), "another node knew of a later one");
         control.catch_up.set_synced();
         run(&mut control, &mut Disk::default(), 20, 200);
         assert!(!control.leadership.leases().is_ready(), "no new voters were chosen yet");
-        assert!(control.troubles().join(" ").contains("earlier copy"), "{:?}", control.troubles());
+        assert!(control.warnings().join(" ").contains("earlier copy"), "{:?}", control.warnings());
     }
 }
 
@@ -74,12 +74,12 @@ fn another_machine_with_the_same_identity_is_named() {
     control.catch_up.set_synced();
     run(&mut control, &mut Disk::default(), 20, 200);
     receive_status(&mut control, 6, 0);
-    assert_eq!(state(&control), (Recollection::Partial, 7, 7), "a copy was started");
+    assert_eq!(state(&control), (DiskTrust::RolledBack, 7, 7), "a copy was started");
     receive_status(&mut control, 8, 1);
-    assert_eq!(state(&control), (Recollection::Shared, 7, 8), "it answers, so it runs");
-    assert!(control.troubles().join(" ").contains("on copy:"), "{:?}", control.troubles());
+    assert_eq!(state(&control), (DiskTrust::Cloned, 7, 8), "it answers, so it runs");
+    assert!(control.warnings().join(" ").contains("on copy:"), "{:?}", control.warnings());
     receive_status(&mut control, 9, 1);
-    assert_eq!(state(&control), (Recollection::Shared, 7, 9), "it has the last word");
+    assert_eq!(state(&control), (DiskTrust::Cloned, 7, 9), "it has the last word");
 }
 
 #[test]
@@ -90,5 +90,5 @@ fn a_voter_increments_its_incarnation_periodically() {
     assert_eq!(state(&control).1, 1);
     let later = INCARNATION_INTERVAL.as_millis() as u64;
     run(&mut control, &mut disk, later, 300);
-    assert_eq!(state(&control), (Recollection::Whole, 2, 2));
+    assert_eq!(state(&control), (DiskTrust::Trusted, 2, 2));
 }

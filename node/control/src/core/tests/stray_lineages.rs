@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use shoal_protocol::catalog::Report;
+use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::message::{PeerMessage, SyncMessage};
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::Availability;
@@ -20,11 +20,11 @@ const OTHER: NodeId = NodeId(9);
 /// Returns the records of a cluster that was restored from a backup of the test's cluster.
 fn restored() -> Vec<Record> {
     let records = boot(NodeStatus::default()).records;
-    let records = recovery::admitted(records, OTHER, Availability::Active, WallTime(5)).unwrap();
+    let records = recovery::with_manager(records, OTHER, Availability::Active, WallTime(5)).unwrap();
     let now = WallTime(5);
     let strays = BTreeSet::new();
-    let start = recovery::Beginning { now, latest: now, random: 7, strays };
-    recovery::recover(OTHER, records, &Durable::default(), Report::default(), &start).unwrap().records
+    let start = recovery::LineageStart { now, latest: now, random: 7, strays };
+    recovery::recover(OTHER, records, &Durable::default(), HistoryReport::default(), &start).unwrap().records
 }
 
 /// Connects that machine, which sends its state.
@@ -41,7 +41,7 @@ fn a_live_cluster_ignores_a_restored_backup() {
     run(&mut control, &mut disk, 0, 5_000);
     connect_restored(&mut control, 5_000);
     assert_eq!((control.store().lineage_id(), control.store().nodes().count()), (0, 1));
-    assert!(control.troubles()[0].contains("a backup of this cluster was restored"), "{:?}", control.troubles());
+    assert!(control.warnings()[0].contains("a backup of this cluster was restored"), "{:?}", control.warnings());
     run(&mut control, &mut disk, 5_001, 100);
     let (_, actions) = run_with_actions(&mut control, &mut disk, 5_101, 20_000);
     let talks = |action: &Action| {
@@ -50,7 +50,7 @@ fn a_live_cluster_ignores_a_restored_backup() {
     assert!(!actions.iter().any(talks), "nothing of its state concerns the other node");
     assert!(control.has_quorum(at(25_101).time) && control.leases().voters().contains(ME));
     control.handle_event(Event::PeerDown { node: OTHER }, at(25_200));
-    assert!(control.troubles().is_empty());
+    assert!(control.warnings().is_empty());
 }
 
 #[test]

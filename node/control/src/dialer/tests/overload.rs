@@ -32,18 +32,18 @@ trait Rules {
 }
 
 impl Rules for Dialer {
-    const PATIENCE: Duration = HANDSHAKE_MAX;
+    const PATIENCE: Duration = HANDSHAKE_TIMEOUT;
     const NOTICES_CLOSED: bool = true;
     fn new(me: NodeId, peers: BTreeMap<NodeId, Vec<SocketAddr>>) -> Self {
         let mut dialer = Self::new(me, me.0 as u64);
-        dialer.set(peers, |_| false, Time(0));
+        dialer.set_members(peers, |_| false, Time(0));
         dialer
     }
     fn take_due(&mut self, now: Time, is_coming: impl Fn(NodeId) -> bool) -> Vec<(NodeId, SocketAddr)> {
         self.take_due(now, is_coming)
     }
     fn ended(&mut self, node: NodeId, address: SocketAddr, outcome: Outcome, now: Time) {
-        self.ended(node, address, outcome, now);
+        self.on_attempt_ended(node, address, outcome, now);
     }
     fn linked(&mut self, node: NodeId) {
         self.linked(node);

@@ -337,7 +337,7 @@ impl Cluster {
     }
 
     /// Returns whether every lease is held, and every node knows the newest voters, all of which are ready.
-    pub fn is_well(&self) -> bool {
+    pub fn is_converged(&self) -> bool {
         let newest =
             self.nodes.iter().filter_map(|node| node.leases.as_ref()).map(|leases| leases.voters().version).max();
         let is_settled = |node: &Node| {
@@ -429,7 +429,7 @@ pub(super) fn chaos(seed: u64, faults: Faults) -> Result<Counts, Violation> {
     }
     cluster.heal();
     cluster.listed = cluster.nodes.iter().map(|node| node.id).collect();
-    if !cluster.run_until(40_000, Cluster::is_well)? {
+    if !cluster.run_until(40_000, Cluster::is_converged)? {
         return Err(format!("not well again: {}", cluster.describe()));
     }
     Ok(cluster.counts)

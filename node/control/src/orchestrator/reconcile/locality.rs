@@ -107,7 +107,7 @@ impl Reconciler<'_, '_> {
         }
         // A live node keeps the task's data even while it is drained or full. A volume of the same name on another node
         // has different data.
-        let waits = self.on_node_loss.patience(true).is_none();
+        let waits = self.on_node_loss.timeout(true).is_none();
         let stays = last.is_some_and(|last| is_up(&last) && (waits || may_run_there(&last)));
         let other = holders.iter().copied().find(|id| accepts(id));
         // The wait for the lost node has ended, but the other node's copy is probably stale.
@@ -160,7 +160,7 @@ impl Reconciler<'_, '_> {
 
     /// Returns true if the user set the node loss timeout to zero, which marks the data as disposable, like a cache.
     fn is_data_disposable(&self) -> bool {
-        self.on_node_loss.patience(true) == Some(Duration::ZERO)
+        self.on_node_loss.timeout(true) == Some(Duration::ZERO)
     }
 
     fn ambiguous_volumes_message(&self, holders: &BTreeSet<NodeId>) -> String {

@@ -36,7 +36,7 @@ impl Reconciler<'_, '_> {
     /// tells whether a task has data there.
     pub(super) fn node_wait_deadline(&self, node: NodeId, keeps_data: bool) -> Option<Time> {
         let since = self.cluster.nodes.get(&node)?.failed_since?;
-        let until = self.on_node_loss.patience(keeps_data).map_or(NEVER, |timeout| since + timeout);
+        let until = self.on_node_loss.timeout(keeps_data).map_or(NEVER, |timeout| since + timeout);
         (until > self.input.now.time).then_some(until)
     }
 

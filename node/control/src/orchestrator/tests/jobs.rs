@@ -41,7 +41,7 @@ fn a_job_works_through_its_slots_a_few_at_a_time() {
     assert_eq!(world.ids, 5, "each piece of work was done once");
     // The slots remember completed work, so nothing runs again even though no node reports the tasks any more.
     world.reports.clear();
-    world.memory = Memory::default();
+    world.memory = Observations::default();
     assert!(world.plan().is_empty());
 }
 

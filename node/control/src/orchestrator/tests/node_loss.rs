@@ -27,7 +27,7 @@ fn a_task_waits_for_the_node_with_its_data() {
     assert_eq!(effective(&waiting, None, true).error, waiting.note);
     assert_eq!(world.wake, Some(world.now.time + Duration::from_secs(30)));
     world.pass(Duration::from_secs(29));
-    world.memory = Memory::default();
+    world.memory = Observations::default();
     assert!(world.plan().is_empty(), "by a new holder, too");
     world.set_failed(here, false);
     world.settle();

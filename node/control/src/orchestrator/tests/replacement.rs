@@ -145,7 +145,7 @@ fn with_stop_first_a_moved_task_ends_before_the_next_starts() {
         }
         let is_held = |(_, task): &(SlotName, &SlotTask)| task.desired == TaskState::Ready;
         assert!(world.current().iter().all(is_held), "{name}: it takes its time to end");
-        world.memory = Memory::default();
+        world.memory = Observations::default();
         world.is_slow = false;
         for _ in 0..5 {
             world.plan();

@@ -11,7 +11,7 @@ fn a_task_that_ended_is_restarted_after_the_delay() {
     assert_eq!(world.wake, Some(world.now.time + Duration::from_secs(5)));
     world.pass(Duration::from_millis(4999));
     assert!(world.plan().is_empty());
-    world.memory = Memory::default();
+    world.memory = Observations::default();
     assert!(world.plan().is_empty(), "a new holder counts from its own observation");
     world.pass(Duration::from_secs(5));
     world.settle();
@@ -57,7 +57,7 @@ fn restarts_obey_the_policy() {
                 world.end(1, *state, "");
                 world.settle_and_wait(2);
                 if forgets {
-                    world.memory = Memory::default();
+                    world.memory = Observations::default();
                 }
             }
             world.settle();

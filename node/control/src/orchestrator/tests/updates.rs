@@ -27,7 +27,7 @@ fn an_update_goes_one_by_one_and_completes() {
     }
     assert_eq!(world.images(), ["b", "b", "b"]);
     assert_eq!(world.update_state(), Some(UpdateState::Updating), "still watched");
-    world.memory = Memory::default();
+    world.memory = Observations::default();
     world.settle_and_wait(2);
     assert_eq!(world.update_state(), Some(UpdateState::Completed), "by a new holder too");
     assert_eq!(world.progress.as_ref().unwrap().message, "update completed");
@@ -113,7 +113,7 @@ impl World {
         let index = self.desired.as_ref().unwrap().index;
         let update = Some(began).filter(|began| *began != index);
         let object = ServiceObject { previous_spec: Some(before.to_owned()), update, ..self.object(spec, index) };
-        self.desired = Some(Desired::now(&object, self.progress.as_ref()).unwrap());
+        self.desired = Some(Desired::parse(&object, self.progress.as_ref()).unwrap());
     }
 }
 

@@ -15,7 +15,7 @@ fn carried(message: SyncMessage) -> SyncMessage {
 fn merge_all(store: &mut Store, records: &[Record], from_role: Role) {
     assert!(records.len() <= RECORDS_MAX);
     for record in records {
-        if authority(record, NodeId(1), from_role).is_ok() {
+        if authorize(record, NodeId(1), from_role).is_ok() {
             assert!(!matches!(store.merge(record), Merged::Refused(_)));
         }
     }

@@ -38,7 +38,7 @@ fn workers_may_send_only_their_own_statuses() {
         ("a manager's service", service, Role::Manager, true),
         ("a status passed on by a manager", status(2), Role::Manager, true),
     ] {
-        assert_eq!(authority(&record, NodeId(1), role).is_ok(), believed, "{name}");
+        assert_eq!(authorize(&record, NodeId(1), role).is_ok(), believed, "{name}");
     }
 }
 

@@ -8,7 +8,7 @@ use shoal_protocol::{ClusterId, NodeId, WallTime};
 
 use super::*;
 use crate::task::health::HealthStatus;
-use crate::task::{ContainerPlan, Farewell, Running, ServiceAnnotations};
+use crate::task::{ContainerPlan, PreStop, Running, ServiceAnnotations};
 
 mod admission;
 mod random;
@@ -53,8 +53,8 @@ fn template(memory_bytes: u64) -> TaskTemplate {
     }
 }
 
-fn wanted(desired: TaskState) -> Wanted {
-    Wanted {
+fn wanted(desired: TaskState) -> Assignment {
+    Assignment {
         service: ServiceId(3),
         slot: SlotName::Replica(2),
         desired,
@@ -67,11 +67,11 @@ fn wanted(desired: TaskState) -> Wanted {
     }
 }
 
-fn heavy(desired: TaskState, memory_bytes: u64) -> Wanted {
-    Wanted { template: Ok(Arc::new(template(memory_bytes))), ..wanted(desired) }
+fn heavy(desired: TaskState, memory_bytes: u64) -> Assignment {
+    Assignment { template: Ok(Arc::new(template(memory_bytes))), ..wanted(desired) }
 }
 
-fn set(agent: &mut Agent, tasks: &[(u128, Wanted)], now: Now) {
+fn set(agent: &mut Agent, tasks: &[(u128, Assignment)], now: Now) {
     agent.set_wanted(tasks.iter().map(|(id, wanted)| (TaskId(*id), wanted.clone())).collect(), now);
 }
 
@@ -86,8 +86,14 @@ fn running(id: u128) -> Running {
     }
 }
 
-fn found(id: u128, state: FoundState) -> Found {
-    Found { task: TaskId(id), service: ServiceId(3), slot: SlotName::Replica(2), state, networks: BTreeMap::new() }
+fn found(id: u128, state: FoundState) -> FoundContainer {
+    FoundContainer {
+        task: TaskId(id),
+        service: ServiceId(3),
+        slot: SlotName::Replica(2),
+        state,
+        networks: BTreeMap::new(),
+    }
 }
 
 fn drain(agent: &mut Agent) -> Vec<AgentAction> {
@@ -117,7 +123,7 @@ fn states(actions: &[AgentAction]) -> Vec<(u128, TaskState)> {
 fn plan_of(call: &DriverCall) -> &ContainerPlan {
     match call {
         DriverCall::Prepare(plan) | DriverCall::Check { plan, .. } => plan,
-        DriverCall::Start(_) | DriverCall::Stop { .. } | DriverCall::Remove(_) | DriverCall::GiveUp(_) => {
+        DriverCall::Start(_) | DriverCall::Stop { .. } | DriverCall::Remove(_) | DriverCall::CancelPull(_) => {
             panic!("{call:?} has no plan")
         }
     }
@@ -137,7 +143,7 @@ fn answer_all_calls(agent: &mut Agent, now: Now) -> Vec<AgentAction> {
                     DriverReport::Stopped
                 }
                 DriverCall::Remove(_) => DriverReport::Removed,
-                DriverCall::GiveUp(_) => continue,
+                DriverCall::CancelPull(_) => continue,
             };
             agent.handle_report(*task, report, now);
         }
@@ -158,7 +164,7 @@ fn a_task_runs_and_is_removed() {
     assert_eq!(states(&actions), [(1, TaskState::Shutdown)]);
     assert_eq!(
         calls(&actions),
-        [&DriverCall::Stop { task: TaskId(1), grace: Duration::from_secs(10), farewell: Farewell::default() }]
+        [&DriverCall::Stop { task: TaskId(1), grace: Duration::from_secs(10), pre_stop: PreStop::default() }]
     );
 
     set(&mut agent, &[], at(3));
@@ -197,13 +203,13 @@ fn a_published_task_waits_for_its_connections_within_its_grace() {
         let mut template = template(0);
         template.container_spec.stop_grace_period = grace.map(|secs: u64| secs * 1_000_000_000);
         let template = Ok(Arc::new(template));
-        let published = |desired| Wanted { ports: ports.clone(), template: template.clone(), ..wanted(desired) };
+        let published = |desired| Assignment { ports: ports.clone(), template: template.clone(), ..wanted(desired) };
         set(&mut agent, &[(1, published(TaskState::Running))], at(1));
         answer_all_calls(&mut agent, at(1));
         set(&mut agent, &[(1, published(TaskState::Shutdown))], at(2));
         let actions = answer_all_calls(&mut agent, at(2));
-        let [DriverCall::Stop { farewell, .. }] = calls(&actions)[..] else { panic!("{actions:?}") };
-        assert_eq!(farewell.drain, Duration::from_secs(want), "{ports:?}");
+        let [DriverCall::Stop { pre_stop, .. }] = calls(&actions)[..] else { panic!("{actions:?}") };
+        assert_eq!(pre_stop.drain, Duration::from_secs(want), "{ports:?}");
     }
 }
 
@@ -213,8 +219,11 @@ fn the_plan_carries_the_identity_of_the_task() {
     let host =
         PortConfig { target_port: 80, published_port: 81, publish_mode: PublishMode::Host, ..Default::default() };
     let ingress = PortConfig { target_port: 80, published_port: 82, ..Default::default() };
-    let global =
-        Wanted { slot: SlotName::Node(NodeId(7)), ports: vec![host.clone(), ingress], ..wanted(TaskState::Running) };
+    let global = Assignment {
+        slot: SlotName::Node(NodeId(7)),
+        ports: vec![host.clone(), ingress],
+        ..wanted(TaskState::Running)
+    };
     set(&mut agent, &[(1, wanted(TaskState::Running)), (2, global)], at(1));
     let actions = drain(&mut agent);
     let plans: Vec<_> = calls(&actions).into_iter().map(plan_of).collect();
@@ -254,7 +263,7 @@ fn templates_are_filled_in_for_the_node_or_reject_the_task() {
         template.container_spec.hostname = hostname.to_owned();
         let labels = labels.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let annotations = Ok(ServiceAnnotations { name: "web".to_owned(), labels });
-        Wanted { template: Ok(Arc::new(template)), annotations, ..wanted(TaskState::Running) }
+        Assignment { template: Ok(Arc::new(template)), annotations, ..wanted(TaskState::Running) }
     };
     let mut agent = listed_agent();
     let good = with_hostname("{{.Node.Hostname}}-{{.Task.Slot}}-{{.Service.Labels.zone}}", &[("zone", "a")]);

@@ -134,10 +134,12 @@ impl Network {
                 Action::Ping { node } => self.send(id, node, Frame::Ping),
                 Action::Probe { node, request } => {
                     let (took, alive) = self.dial(id, node);
-                    self.push(took, id, MemberEvent::Event(Event::Probe { node, request, alive }));
+                    self.push(took, id, MemberEvent::Event(Event::ProbeResult { node, request, alive }));
                 }
-                Action::AskProbe { via, node, request } => self.send(id, via, Frame::Probe { target: node, request }),
-                Action::TellManagers { .. } => {} // these networks are small
+                Action::IndirectProbe { via, node, request } => {
+                    self.send(id, via, Frame::Probe { target: node, request })
+                }
+                Action::ReportSilent { .. } => {} // these networks are small
                 Action::Health { node, health } => self.log.push((self.now, id, node, health)),
             }
         }
@@ -175,7 +177,7 @@ impl Network {
             MemberEvent::Event(event) => self.handle(id, event),
             MemberEvent::Answer { to, frame } => self.send(id, to, frame),
             MemberEvent::Frame { from, frame } if self.connects(from, id) => {
-                self.handle(id, Event::Heard { node: from });
+                self.handle(id, Event::FrameReceived { node: from });
                 self.receive(id, from, &frame);
             }
             MemberEvent::Frame { .. } => {}
@@ -192,7 +194,7 @@ impl Network {
                 self.push(took, id, MemberEvent::Answer { to: from, frame });
             }
             Frame::Probed { target, request, alive } => {
-                self.handle(id, Event::Probed { by: from, node: target, request, alive });
+                self.handle(id, Event::IndirectProbeResult { by: from, node: target, request, alive });
             }
         }
     }

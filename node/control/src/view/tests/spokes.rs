@@ -5,8 +5,8 @@ use super::*;
 /// Returns the view of worker 10 of 40 nodes, whose manager is node 1. It has a link to its neighbour 11, not to 20.
 fn spoke() -> View {
     let mut view = View::new(id(10), Time(0));
-    let wiring = Wiring::new((1..=40).map(id).collect(), 32, |node| node == id(1), |_| false);
-    view.handle_event(Event::Members(wiring), Time(0));
+    let topology = Topology::new((1..=40).map(id).collect(), 32, |node| node == id(1), |_| false);
+    view.handle_event(Event::Members(topology), Time(0));
     [1, 11].into_iter().for_each(|node| view.handle_event(Event::Connected { node: id(node) }, Time(0)));
     view
 }
@@ -41,7 +41,7 @@ fn a_spoke_reports_a_neighbour_and_leaves_the_verdict_to_the_manager() {
     view.handle_event(Event::Disconnected { node: id(11) }, Time(10));
     let actions: Vec<Action> = std::iter::from_fn(|| view.poll_action()).collect();
     let suspected = Action::Health { node: id(11), health: Health::Suspect };
-    assert_eq!(actions, [suspected, Action::TellManagers { node: id(11) }]);
+    assert_eq!(actions, [suspected, Action::ReportSilent { node: id(11) }]);
     report(&mut view, &[(11, Absence::Failed)]);
     assert_eq!(view.health(id(11)), Health::Failed);
     report(&mut view, &[]);

@@ -33,7 +33,7 @@ const MANIFEST: &str = "/v2/a/b/manifests/1";
 
 #[test]
 #[ignore = "needs root"]
-fn registries_give_this_node_what_they_give_docker() {
+fn pulls_have_the_same_results_as_with_docker() {
     let engine = std::env::var("SHOAL_TEST_DOCKER_HOST").ok();
     // The registries are on a loopback interface that the engine reaches, too. Threads that are started from this one
     // are in the same namespace.

@@ -23,7 +23,7 @@ const REFUSALS: [u8; 2] = [2, 5];
 /// Returns the servers that programs on this machine ask. Source: resolv.conf(5), which names the machine itself as the
 /// default.
 pub(super) fn host_servers() -> Vec<NameServer> {
-    match ResolvConf::of_machine().servers {
+    match ResolvConf::from_host().servers {
         none if none.is_empty() => vec![Ipv4Addr::LOCALHOST.into()],
         some => some,
     }
@@ -37,7 +37,7 @@ pub(super) async fn forward(question: Vec<u8>, servers: Vec<NameServer>, is_tcp:
 
 async fn forward_to_port(port: u16, question: Vec<u8>, servers: Vec<NameServer>, is_tcp: bool) -> Option<Vec<u8>> {
     let mut refusal = None;
-    for server in servers.iter().take(SERVERS_MAX).filter_map(|server| server.port(port).ok()) {
+    for server in servers.iter().take(SERVERS_MAX).filter_map(|server| server.socket_address(port).ok()) {
         let exchange =
             async { if is_tcp { query_tcp(&question, server).await } else { query_udp(&question, server).await } };
         match timeout(SERVER_TIMEOUT, exchange).await {

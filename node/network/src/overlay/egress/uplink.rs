@@ -9,9 +9,9 @@ use rtnetlink::packet_route::rule::RuleAction;
 use rtnetlink::{LinkBridgePort, LinkUnspec, RouteMessageBuilder};
 use shoal_protocol::NodeId;
 
-use super::{EGRESS_MARK, INTERFACE, WayOut};
+use super::{EGRESS_MARK, Egress, INTERFACE};
 use crate::interfaces::disable_ipv6;
-use crate::kernel::{EEXIST, link_index, unless};
+use crate::kernel::{EEXIST, ignore_errno, link_index};
 use crate::overlay::bridge::{HostNamespace, egress_interface};
 use crate::overlay::router::Router;
 
@@ -24,7 +24,7 @@ impl HostNamespace {
         &self,
         router: &Router,
         node: NodeId,
-        egress: &WayOut,
+        egress: &Egress,
     ) -> io::Result<()> {
         let outer = egress_interface(node);
         let bridge = link_index(&self.handle, &egress.bridge).await?;
@@ -41,7 +41,7 @@ impl HostNamespace {
         let port = link_index(&self.handle, &outer).await?.ok_or(io::ErrorKind::NotFound)?;
         let isolated = LinkBridgePort::new(port).isolated(true).build();
         self.handle.link().set_port(isolated).execute().await.map_err(io::Error::other)?;
-        router.route_to_host(egress.machine).await
+        router.route_to_host(egress.gateway).await
     }
 }
 
@@ -60,6 +60,6 @@ impl Router {
             self.handle().route().add(route).replace().execute().await.map_err(io::Error::other)?;
         }
         let rule = self.handle().rule().add().v4().fw_mark(EGRESS_MARK).table_id(EGRESS_MARK).priority(EGRESS_MARK);
-        unless(EEXIST, rule.action(RuleAction::ToTable).execute().await)
+        ignore_errno(EEXIST, rule.action(RuleAction::ToTable).execute().await)
     }
 }

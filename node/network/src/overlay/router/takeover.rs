@@ -27,7 +27,7 @@ impl Router {
         host: &HostNamespace,
     ) {
         let mut attachments = Vec::new();
-        for attachment in plan.places_of(task) {
+        for attachment in plan.attachments_of(task) {
             let name = link_name(task, &attachment);
             let failed = |error: io::Error| {
                 tracing::warn!(%task, network = attachment.name, %error, "failed to connect a container with the router directly");

@@ -10,7 +10,7 @@ use shoal_protocol::TaskId;
 use shoal_protocol::subnet::Subnet;
 
 use super::{Container, Router, blocks, ipv6_of, namespace, set_up_link};
-use crate::interfaces::{LINK_ADDRESS, lead_out, reconfigure, talk};
+use crate::interfaces::{LINK_ADDRESS, reconfigure, set_default_route, with_netlink};
 use crate::kernel::{self, delete_link, link_index};
 
 impl Router {
@@ -45,7 +45,7 @@ impl Router {
             self.repair_link(task, &container, interface, attachment).await?;
             if self.has_default_route(task, attachment) {
                 namespace::run_in(&container.namespace, || {
-                    talk(async |inner| lead_out(&inner, attachment.gateway).await)
+                    with_netlink(async |inner| set_default_route(&inner, attachment.gateway).await)
                 })?;
             }
         }

@@ -7,9 +7,9 @@ use std::net::Ipv4Addr;
 use anyhow::Result;
 use shoal_control::core::{Action, Event};
 use shoal_control::store::Store;
-use shoal_control::task::life::Life;
+use shoal_control::task::lifecycle::Lifecycle;
+use shoal_control::topology::Topology;
 use shoal_control::view::{self, Health, View};
-use shoal_control::wiring::Wiring;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::value::{NodeStatus, SlotTask, TaskReport, Value};
@@ -35,9 +35,15 @@ pub(super) struct StubWorker {
 }
 
 impl StubWorker {
-    pub(super) fn new(me: NodeId, wiring: Wiring, managers: Vec<NodeId>, listeners: Vec<NodeId>, now: Time) -> Self {
+    pub(super) fn new(
+        me: NodeId,
+        topology: Topology,
+        managers: Vec<NodeId>,
+        listeners: Vec<NodeId>,
+        now: Time,
+    ) -> Self {
         let mut view = View::new(me, now);
-        view.handle_event(view::Event::Members(wiring), now);
+        view.handle_event(view::Event::Members(topology), now);
         let probes = BTreeMap::new();
         let tasks = BTreeMap::new();
         Self { me, view, managers, listeners, home: None, probes, tasks, serial: 0, actions: Vec::new() }
@@ -55,7 +61,7 @@ impl StubWorker {
             Event::PeerDown { node } => Some(view::Event::Disconnected { node }),
             Event::Probed { node, request, alive } => match self.probes.remove(&request) {
                 Some((asker, request)) => self.send(asker, PeerMessage::Probed { request, target: node, alive }),
-                None => Some(view::Event::Probe { node, request, alive }),
+                None => Some(view::Event::ProbeResult { node, request, alive }),
             },
             Event::Message { from, message } => self.receive(from, message, digest, now.time),
             _ => None,
@@ -67,12 +73,12 @@ impl StubWorker {
                 view::Action::Probe { node, request } => {
                     self.actions.push(Action::Probe { node, address: None, request })
                 }
-                view::Action::AskProbe { via, node, request } => {
+                view::Action::IndirectProbe { via, node, request } => {
                     self.send(via, PeerMessage::Probe { request, target: node });
                 }
-                view::Action::TellManagers { node } => {
+                view::Action::ReportSilent { node } => {
                     self.actions
-                        .push(Action::Spread { to: self.managers.clone(), message: PeerMessage::Silent { node } });
+                        .push(Action::Broadcast { to: self.managers.clone(), message: PeerMessage::Silent { node } });
                 }
                 view::Action::Health { .. } => {}
             }
@@ -81,7 +87,7 @@ impl StubWorker {
     }
 
     fn receive(&mut self, from: NodeId, message: PeerMessage, digest: u128, now: Time) -> Option<view::Event> {
-        self.view.handle_event(view::Event::Heard { node: from }, now);
+        self.view.handle_event(view::Event::FrameReceived { node: from }, now);
         match message {
             PeerMessage::Ping { .. } => self.send(from, PeerMessage::Pong { digest }),
             PeerMessage::Probe { request, target } => {
@@ -92,7 +98,7 @@ impl StubWorker {
                 None
             }
             PeerMessage::Probed { request, target, alive } => {
-                Some(view::Event::Probed { by: from, node: target, request, alive })
+                Some(view::Event::IndirectProbeResult { by: from, node: target, request, alive })
             }
             PeerMessage::Silent { node } => Some(view::Event::Silent { by: from, node }),
             PeerMessage::Absent { number, nodes } => {
@@ -131,7 +137,7 @@ impl StubWorker {
         }
         let container_id = format!("{:064x}", task.id.0);
         let address = Some(Ipv4Addr::LOCALHOST.into());
-        let report = TaskReport { state, container_id, address, ..Life::assigned(service, slot, now).status };
+        let report = TaskReport { state, container_id, address, ..Lifecycle::assigned(service, slot, now).status };
         self.tasks.insert(task.id, report.clone());
         self.write(Key::TaskStatus(self.me, task.id), &Value::TaskReport(report))
     }
@@ -147,7 +153,7 @@ impl StubWorker {
     fn write(&mut self, key: Key, value: &Value) -> Result<()> {
         self.serial += 1;
         let record = Store::seal(key, Stamp { lineage: 0, epoch: 1, seq: self.serial }, self.me, Some(value))?;
-        self.actions.push(Action::Spread { to: self.listeners.clone(), message: PeerMessage::Delta(vec![record]) });
+        self.actions.push(Action::Broadcast { to: self.listeners.clone(), message: PeerMessage::Delta(vec![record]) });
         Ok(())
     }
 }

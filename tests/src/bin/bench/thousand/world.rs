@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal_control::core::{Action, Boot, Control, Event, Faults};
-use shoal_control::wiring::{MESH_LIMIT_DEFAULT, Wiring};
+use shoal_control::topology::{MESH_LIMIT_DEFAULT, Topology};
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::{Role, RoleGrant};
@@ -61,7 +61,7 @@ pub(super) struct World {
 
 fn status(at: usize) -> NodeStatus {
     let hostname = format!("n{at}");
-    let version = format!("{}.0", Level::OWN);
+    let version = format!("{}.0", Level::CURRENT);
     let os = "linux".to_owned();
     let architecture = "x86_64".to_owned();
     NodeStatus { hostname, version, os, architecture, ..NodeStatus::default() }
@@ -83,15 +83,15 @@ impl World {
         let ids: Vec<NodeId> = (0..size).map(|_| NodeId(random.random())).collect();
         let (records, leases) = bootstrap::records(ids[0], ids[WORKER..].iter().copied(), now.wall);
         let managers = &ids[..MANAGERS];
-        let wiring =
-            Wiring::new(ids.iter().copied().collect(), MESH_LIMIT_DEFAULT, |id| managers.contains(&id), |_| false);
+        let topology =
+            Topology::new(ids.iter().copied().collect(), MESH_LIMIT_DEFAULT, |id| managers.contains(&id), |_| false);
         let model = |at: usize| {
             if at > WORKER {
                 let turn = managers.iter().copied().cycle().skip(at % MANAGERS).take(MANAGERS).collect();
-                let listeners = ids[..=WORKER].iter().copied().filter(|id| wiring.are_near(*id, ids[at])).collect();
+                let listeners = ids[..=WORKER].iter().copied().filter(|id| topology.are_linked(*id, ids[at])).collect();
                 return NodeModel::StandIn(Box::new(StubWorker::new(
                     ids[at],
-                    wiring.clone(),
+                    topology.clone(),
                     turn,
                     listeners,
                     now.time,
@@ -105,7 +105,7 @@ impl World {
                 records: records.clone(),
                 leases: (at == 0).then(|| leases.clone()),
                 catalog: None,
-                left_behind: None,
+                lost_changes: None,
                 restarted: false,
                 voter_timeout: Duration::from_secs(30),
                 mesh_limit: MESH_LIMIT_DEFAULT,
@@ -129,8 +129,8 @@ impl World {
         let places = ids.iter().copied().zip(0..).collect();
         let mut world = Self { now: now.time, machines, places, queue: BTreeMap::new(), serial: 0, unanswered: 0 };
         for at in 0..size {
-            world.push(0, at, Event::Found(Vec::new()));
-            for other in (0..size).filter(|other| *other != at && wiring.are_near(ids[at], ids[*other])) {
+            world.push(0, at, Event::ContainersFound(Vec::new()));
+            for other in (0..size).filter(|other| *other != at && topology.are_linked(ids[at], ids[*other])) {
                 world.push(1, at, Event::PeerUp { node: ids[other], granted: granted(other) });
             }
         }
@@ -247,7 +247,7 @@ impl World {
                 let began = Instant::now();
                 control.handle_event(event, now);
                 let actions = std::iter::from_fn(|| control.poll_action()).collect();
-                control.take_news();
+                control.take_telemetry();
                 let due = control.poll_timeout();
                 machine.meter.busy += began.elapsed();
                 (actions, due)
@@ -268,7 +268,7 @@ impl World {
     fn perform(&mut self, at: usize, action: Action) -> Result<()> {
         match action {
             Action::Send { to, message, .. } => self.send(at, &[to], &message)?,
-            Action::Spread { to, message } => self.send(at, &to, &message)?,
+            Action::Broadcast { to, message } => self.send(at, &to, &message)?,
             Action::Persist { token, .. } => self.push(1, at, Event::Persisted { token }),
             Action::Reply { result, .. } => self.unanswered -= result.map(|_| 1)?,
             Action::Probe { node, request, .. } => {
@@ -294,7 +294,7 @@ impl World {
                 continue;
             }
             if receiver <= WORKER && !is_routine {
-                self.machines[receiver].meter.news_bytes += message.encode(Level::OWN)?.len() as u64;
+                self.machines[receiver].meter.news_bytes += message.encode(Level::CURRENT)?.len() as u64;
             }
             self.push(1, receiver, Event::Message { from: self.id(at), message: message.clone() });
         }
@@ -308,7 +308,7 @@ impl World {
     fn hand_out(&mut self, records: &[shoal_protocol::record::Record]) -> Result<()> {
         for record in records {
             let Key::Slot(service, name) = record.key else { continue };
-            let Some(Value::Slot(slot)) = Value::open(record)? else { continue };
+            let Some(Value::Slot(slot)) = Value::from_record(record)? else { continue };
             for task in &slot.tasks {
                 let (Some(node), now) = (task.node, moment(self.now)) else { continue };
                 self.with_stand_in(self.places[&node], |stand_in| stand_in.run(service, name, task, now))?;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::{Map, Value};
-use shoal_containers::driver::keeper::Restart;
+use shoal_containers::driver::container_manager::Restart;
 use shoal_protocol::json::{self, Unsupported};
 use shoal_protocol::spec::container::{AppArmor, AppArmorMode, Privileges, Seccomp, SeccompMode, Ulimit};
 use shoal_protocol::spec::{Limits, LogDriver, Mount};
@@ -110,10 +110,10 @@ impl HostConfig {
     /// Rejects unsupported settings that cannot safely be ignored.
     pub(super) fn refuse_unsupported(&self) -> Result<(), ApiError> {
         let refused = [
-            (self.devices.is_given || self.device_cgroup_rules.is_given, "--device"),
-            (self.device_requests.is_given, "--gpus"),
-            (self.pid_mode.is_given, "--pid"),
-            (self.uts_mode.is_given, "--uts"),
+            (self.devices.is_set || self.device_cgroup_rules.is_set, "--device"),
+            (self.device_requests.is_set, "--gpus"),
+            (self.pid_mode.is_set, "--pid"),
+            (self.uts_mode.is_set, "--uts"),
             (!matches!(&*self.ipc_mode, "" | "private" | "shareable"), "--ipc"),
             (!matches!(&*self.runtime, "" | "runc"), "--runtime"),
             (!matches!(&*self.volume_driver, "" | "local"), "--volume-driver"),

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use shoal_containers::driver::keeper::WishedPort;
+use shoal_containers::driver::container_manager::PortRequest;
 use shoal_protocol::spec::Transport;
 
 use super::host_config::{HostConfig, PortBinding};
@@ -14,14 +14,14 @@ const PORTS_MAX: usize = 1024;
 pub(super) fn parse<'a>(
     host: &HostConfig,
     exposed: impl Iterator<Item = &'a String>,
-) -> Result<Vec<WishedPort>, String> {
-    let mut ports: Vec<WishedPort> = Vec::new();
+) -> Result<Vec<PortRequest>, String> {
+    let mut ports: Vec<PortRequest> = Vec::new();
     for (container_port, bindings) in &host.port_bindings {
         for binding in bindings.iter().flatten() {
             let port = parse_binding(container_port, binding)?;
             let is_any = |address: Option<IpAddr>| address.is_none_or(|address| address.is_unspecified());
-            let is_twin = |existing: &&mut WishedPort| {
-                let is_same = WishedPort { address: port.address, ..(**existing).clone() } == port;
+            let is_twin = |existing: &&mut PortRequest| {
+                let is_same = PortRequest { address: port.address, ..(**existing).clone() } == port;
                 is_same && existing.address != port.address && is_any(existing.address) && is_any(port.address)
             };
             // Clients send separate bindings for `0.0.0.0` and `::`. One dual-stack socket serves both.
@@ -42,14 +42,17 @@ pub(super) fn parse<'a>(
     Ok(ports)
 }
 
-fn check_count(ports: &[WishedPort]) -> Result<(), String> {
+fn check_count(ports: &[PortRequest]) -> Result<(), String> {
     if ports.len() > PORTS_MAX {
         return Err(format!("a container can publish {PORTS_MAX} ports at most: use --network host"));
     }
     Ok(())
 }
 
-fn parse_binding(container_port: &str, PortBinding { host_ip, host_port }: &PortBinding) -> Result<WishedPort, String> {
+fn parse_binding(
+    container_port: &str,
+    PortBinding { host_ip, host_port }: &PortBinding,
+) -> Result<PortRequest, String> {
     let (target, transport) = match container_port.split_once('/').unwrap_or((container_port, "")) {
         (target, "" | "tcp") => (target, Transport::Tcp),
         (target, "udp") => (target, Transport::Udp),
@@ -66,5 +69,5 @@ fn parse_binding(container_port: &str, PortBinding { host_ip, host_port }: &Port
     }
     let address = Some(host_ip).filter(|address| !address.is_empty()).map(|address| address.parse()).transpose();
     let address = address.map_err(|_| format!("invalid host IP address: {host_ip:?}"))?;
-    Ok(WishedPort { transport, target: number(target)?, address, numbers })
+    Ok(PortRequest { transport, target: number(target)?, address, numbers })
 }

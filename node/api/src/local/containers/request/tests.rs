@@ -1,6 +1,6 @@
 //! Tests of the parser of create requests.
 
-use shoal_containers::driver::keeper::Restart;
+use shoal_containers::driver::container_manager::Restart;
 use shoal_protocol::spec::mount::MountKind;
 
 use super::*;

@@ -1,7 +1,7 @@
 //! Parses the request of `docker update`. Pure. Source: Docker Engine API v1.50, `ContainerUpdate`.
 
 use serde_json::{Map, Value};
-use shoal_containers::driver::keeper::{OwnSettings, Update};
+use shoal_containers::driver::container_manager::{StandaloneSettings, Update};
 use shoal_protocol::json;
 use shoal_protocol::spec::validate::validate_standalone;
 use shoal_protocol::spec::{ContainerSpec, Limits};
@@ -24,7 +24,7 @@ pub(crate) fn parse_update(body: &str) -> Result<(Update, Vec<String>), ApiError
     let names = UPDATABLE.iter().chain(&ignored);
     let changed: Vec<_> =
         names.filter_map(|name| Some((*name, json::take(&mut sent, name)?))).filter(is_given).collect();
-    let update = move |limits: &mut Limits, settings: &mut OwnSettings| {
+    let update = move |limits: &mut Limits, settings: &mut StandaloneSettings| {
         let mut merged = settings.shown["HostConfig"].as_object().cloned().unwrap_or_default();
         // `NanoCpus` and `CpuQuota` set the same limit, so an update of either replaces both.
         if changed.iter().any(|(name, _)| matches!(*name, "NanoCpus" | "CpuQuota")) {
@@ -44,7 +44,7 @@ pub(crate) fn parse_update(body: &str) -> Result<(Update, Vec<String>), ApiError
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use shoal_containers::driver::keeper::Restart;
+    use shoal_containers::driver::container_manager::Restart;
 
     use super::*;
 
@@ -60,7 +60,8 @@ mod tests {
             (json!({"Memory": 1}), Err("memory")),
             (json!({"RestartPolicy": {"Name": "often"}}), Err("unknown policy")),
         ] {
-            let mut settings = OwnSettings { shown: json!({"HostConfig": before}), ..OwnSettings::default() };
+            let mut settings =
+                StandaloneSettings { shown: json!({"HostConfig": before}), ..StandaloneSettings::default() };
             let mut limits = Limits::default();
             let updated = parse_update(&request.to_string()).unwrap().0(&mut limits, &mut settings);
             let got = (limits.memory_bytes / MB, limits.nano_cpus / 1_000_000, limits.pids, settings.restart);

@@ -48,7 +48,7 @@ fn unpack(root: &Root, below: &str, entries: &[(&str, &str)], keeps_kinds: bool)
         archive.append(&header, content.as_bytes()).unwrap();
     }
     let owner = Some((rustix::process::geteuid(), rustix::process::getegid()));
-    let destination = Destination { below: below.into(), owner, keeps_kinds };
+    let destination = Destination { directory: below.into(), owner, no_overwrite_dir_non_dir: keeps_kinds };
     unpack_copy(&archive.into_inner().unwrap()[..], root.resolve("/", DIRECTORY).unwrap(), destination)
 }
 

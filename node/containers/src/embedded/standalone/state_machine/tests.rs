@@ -1,7 +1,7 @@
 use super::Action::*;
 use super::Event::*;
 use super::*;
-use crate::driver::keeper::OwnSettings;
+use crate::driver::container_manager::StandaloneSettings;
 
 fn exit(code: i32) -> Exit {
     Exit { code, error: String::new() }
@@ -26,12 +26,16 @@ fn after(mut machine: Machine, events: &[Event]) -> Machine {
     machine
 }
 
-fn policy(restart: Restart) -> Standing {
-    Standing { settings: OwnSettings { restart, ..OwnSettings::default() }, was_started: true, ..Standing::default() }
+fn policy(restart: Restart) -> StandaloneRecord {
+    StandaloneRecord {
+        settings: StandaloneSettings { restart, ..StandaloneSettings::default() },
+        was_started: true,
+        ..StandaloneRecord::default()
+    }
 }
 
-fn stopped(restart: Restart) -> Standing {
-    Standing { is_stopped: true, ..policy(restart) }
+fn stopped(restart: Restart) -> StandaloneRecord {
+    StandaloneRecord { is_stopped: true, ..policy(restart) }
 }
 
 #[test]
@@ -108,7 +112,7 @@ fn the_watcher_waits_for_what_can_happen_next() {
         ("failed", exited(1), &policy(Restart::OnFailure(0)), backoff, false),
         ("succeeded", exited(0), &policy(Restart::OnFailure(0)), Wait::Command, false),
         ("stopped", exited(1), &stopped(Restart::Always), Wait::Command, false),
-        ("never started", created(), &Standing { was_started: false, ..always.clone() }, Wait::Command, false),
+        ("never started", created(), &StandaloneRecord { was_started: false, ..always.clone() }, Wait::Command, false),
         ("interrupted start", created(), always, backoff, false),
         ("--rm before a start", created(), &auto_remove, Wait::Command, false),
         ("--rm after an exit", exited(0), &auto_remove, Wait::Command, true),
@@ -148,7 +152,7 @@ fn a_waiting_client_misses_no_exit() {
         ("removed", created(), vec![Destroyed], [true; 3]),
     ] {
         let machine = after(before.clone(), &events);
-        let conditions = [Condition::NotRunning, Condition::NextExit, Condition::Removed];
+        let conditions = [WaitCondition::NotRunning, WaitCondition::NextExit, WaitCondition::Removed];
         assert_eq!(conditions.map(|condition| machine.meets(condition, &before)), want, "{name}");
     }
 }

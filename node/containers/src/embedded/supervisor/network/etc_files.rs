@@ -79,16 +79,16 @@ fn host_entry(entry: &str, gateway: &str) -> String {
 
 fn resolv_conf(plan: &ContainerPlan) -> ResolvConf {
     if plan.network == NodeNetwork::Host {
-        return ResolvConf::of_machine().with(&plan.spec.dns);
+        return ResolvConf::from_host().with_overrides(&plan.spec.dns);
     }
-    let mut conf = ResolvConf::beside_machine();
+    let mut conf = ResolvConf::from_host_upstream();
     // A container reaches neither the machine's loopback interface nor IPv6 addresses outside the cluster's networks.
     conf.servers.retain(|server| server.address.is_ipv4() && !server.address.is_loopback());
-    conf = conf.with(&plan.spec.dns);
+    conf = conf.with_overrides(&plan.spec.dns);
     if !plan.attachments.is_empty() {
         // This resolver asks the container's own servers for names that no network has.
         conf.servers = vec![RESOLVER.into()];
-        conf.find_services(plan.attachments.iter().map(|attachment| &*attachment.name));
+        conf.prefer_services(plan.attachments.iter().map(|attachment| &*attachment.name));
     } else if conf.servers.is_empty() && plan.network == NodeNetwork::Bridge {
         // This resolver forwards to the host's servers, which the container cannot reach.
         conf.servers = vec![RESOLVER.into()];

@@ -154,7 +154,7 @@ fn bind(mount: &Mount) -> Result<OwnedFd, SuperviseError> {
     let source = Path::new(&mount.source);
     clone_tree(source, !options.non_recursive, mount.read_only, options.propagation).map_err(|error| {
         match error.kind() {
-            io::ErrorKind::NotFound => SuperviseError::Invalid(crate::driver::missing_source_text(&mount.source)),
+            io::ErrorKind::NotFound => SuperviseError::Invalid(crate::driver::missing_source_message(&mount.source)),
             _ => SuperviseError::invalid(&format!("failed to bind {}", mount.source), &error),
         }
     })

@@ -1,6 +1,6 @@
 //! The console socket, at which the daemon attaches clients to the streams of a running container.
 //!
-//! The daemon connects to the socket in the container's directory and sends [`Wish`]. It gets an [`AttachReply`] with
+//! The daemon connects to the socket in the container's directory and sends [`AttachOptions`]. It gets an [`AttachReply`] with
 //! file descriptors: the container's stdin itself, pipes with copies of its output, and its terminal. So the supervisor
 //! relays no input, and a daemon that exits leaves only closed pipes behind.
 
@@ -14,7 +14,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use shoal_protocol::WallTime;
 
-use crate::driver::by_hand::Wish;
+use crate::driver::container_ops::AttachOptions;
 use crate::embedded::clock::wall_now;
 use crate::embedded::process::fd_passing;
 
@@ -73,7 +73,10 @@ impl Console {
 
     /// Serves one attach request. `copy` opens a pipe with the further output of stdout (0) or stderr (1), if the
     /// container has that stream.
-    pub fn accept(&mut self, mut copy: impl FnMut(usize, &Wish) -> io::Result<Option<OwnedFd>>) -> io::Result<()> {
+    pub fn accept(
+        &mut self,
+        mut copy: impl FnMut(usize, &AttachOptions) -> io::Result<Option<OwnedFd>>,
+    ) -> io::Result<()> {
         let (daemon, _) = self.socket.accept()?;
         let options = read_request(&daemon)?;
         let clone = |end: &Option<OwnedFd>| end.as_ref().map(OwnedFd::try_clone).transpose();
@@ -90,7 +93,7 @@ impl Console {
     }
 }
 
-fn read_request(mut daemon: &UnixStream) -> io::Result<Wish> {
+fn read_request(mut daemon: &UnixStream) -> io::Result<AttachOptions> {
     daemon.set_read_timeout(Some(REQUEST_TIMEOUT))?;
     let mut text = [0; MESSAGE_BYTES_MAX];
     let count = daemon.read(&mut text)?;

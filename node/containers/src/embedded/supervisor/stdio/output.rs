@@ -16,7 +16,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::attached_clients::AttachedClients;
 use super::console::Console;
-use crate::driver::by_hand::Wish;
+use crate::driver::container_ops::AttachOptions;
 use crate::embedded::clock::wall_now;
 use crate::embedded::prepare::settings::LogLimits;
 use crate::embedded::supervisor::health::Monitor;
@@ -217,7 +217,7 @@ impl Streams {
 
     /// Attaches the clients that wait. If that fails, the daemon sees its connection end.
     fn attach(&mut self) {
-        let mut copy = |stream: usize, options: &Wish| {
+        let mut copy = |stream: usize, options: &AttachOptions| {
             let Recorder { pipe: Some(_), line, clients, .. } = &mut self.outputs[stream] else { return Ok(None) };
             self.awaits_client_until.take_if(|_| options.from_start);
             // An incomplete line, such as a prompt, is not in the log yet.

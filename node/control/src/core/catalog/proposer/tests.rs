@@ -55,7 +55,7 @@ impl Holder {
     fn began() -> Self {
         let mut holder = Self::new();
         holder.take_over();
-        holder.proposer.handle_report(OTHERS[0], 1, &Report::default());
+        holder.proposer.handle_report(OTHERS[0], 1, &HistoryReport::default());
         assert!(holder.take_over());
         let claim = holder.proposed(0);
         assert!(holder.store(&claim).is_claim);
@@ -82,7 +82,7 @@ fn a_new_holder_finishes_what_may_be_decided_before_it_writes_itself() {
     let mut holder = Holder::new();
     assert!(!holder.take_over(), "it does not know what the others have");
     let asked = std::iter::from_fn(|| holder.outbox.pop()).filter_map(|action| match action {
-        Action::Send { to, message: PeerMessage::ReportWanted { round: 1 }, .. } => Some(to),
+        Action::Send { to, message: PeerMessage::ReportRequest { round: 1 }, .. } => Some(to),
         _ => None,
     });
     assert_eq!(asked.collect::<Vec<_>>(), OTHERS);
@@ -90,9 +90,13 @@ fn a_new_holder_finishes_what_may_be_decided_before_it_writes_itself() {
     let at = Position { stamp: Stamp { lineage: 0, epoch: 4, seq: 7 }, index: 9 };
     let ballot = Ballot { epoch: 4, seq: 7 };
     let begun = Proposal { ballot, after: Position::default(), at, records: Vec::new() };
-    holder.proposer.handle_report(OTHERS[1], 0, &Report::default());
+    holder.proposer.handle_report(OTHERS[1], 0, &HistoryReport::default());
     assert!(!holder.take_over(), "that report was for an earlier read");
-    holder.proposer.handle_report(OTHERS[1], 1, &Report { applied: Position::default(), pending: Some(begun.clone()) });
+    holder.proposer.handle_report(
+        OTHERS[1],
+        1,
+        &HistoryReport { applied: Position::default(), pending: Some(begun.clone()) },
+    );
     assert!(holder.take_over());
     let finished = holder.proposed(0);
     assert_eq!(finished, Proposal { ballot: Ballot { epoch: 5, seq: 1 }, ..begun }, "in its old place");

@@ -11,13 +11,13 @@ use super::Requests;
 use crate::core::catalog::disk_full;
 use crate::core::catalog::origin::Origin;
 use crate::core::catalog::proposer::Proposer;
+use crate::core::catalog::write_rules::level;
 use crate::core::event::{Action, RequestId};
 use crate::core::leadership::Leadership;
 use crate::core::membership::nodes::Nodes;
 use crate::core::membership::roles::Roles;
 use crate::core::outbox::Outbox;
 use crate::core::replication::sync_sessions::SyncSessions;
-use crate::core::write_rules::level;
 use crate::lease::Leases;
 use crate::store::Store;
 

@@ -11,7 +11,7 @@ use super::*;
 use crate::core::testing::{Disk, ME, at, run_with_actions, single_manager};
 use crate::core::{Action, Control, Event};
 use crate::task::Running;
-use crate::task::life::Life;
+use crate::task::lifecycle::Lifecycle;
 
 /// Returns the names of the containers that the driver has to prepare within one second.
 fn prepared(control: &mut Control, disk: &mut Disk, from: u64) -> Vec<String> {
@@ -45,7 +45,7 @@ fn a_running_container_keeps_its_address_from_one_that_was_only_created() {
         let task = TaskId(task);
         let service = ServiceId(7);
         let slot = SlotName::Replica(1);
-        Found { task, service, slot, state, networks: address.clone() }
+        FoundContainer { task, service, slot, state, networks: address.clone() }
     };
     let running = Running {
         container_id: String::new(),
@@ -57,9 +57,9 @@ fn a_running_container_keeps_its_address_from_one_that_was_only_created() {
     };
     let mut control = single_manager(NodeStatus::default());
     let all = vec![found(1, FoundState::Running(running)), found(2, FoundState::Created)];
-    control.handle_event(Event::Found(all), at(0));
+    control.handle_event(Event::ContainersFound(all), at(0));
     let assigned =
-        control.tasks.attachments.assigned().within(ObjectId(5)).into_iter().flatten().map(|(_, task)| *task);
+        control.tasks.attachments.assigned().in_network(ObjectId(5)).into_iter().flatten().map(|(_, task)| *task);
     assert_eq!(assigned.collect::<Vec<_>>(), [TaskId(1)]);
 }
 
@@ -71,8 +71,8 @@ fn a_task_that_failed_to_start_keeps_its_address_until_it_has_surely_ended() {
     let task = TaskId(1);
     let service = ServiceId(7);
     let slot = SlotName::Replica(1);
-    let found = Found { task, service, slot, state: FoundState::Created, networks };
-    control.handle_event(Event::Found(vec![found]), at(0));
+    let found = FoundContainer { task, service, slot, state: FoundState::Created, networks };
+    control.handle_event(Event::ContainersFound(vec![found]), at(0));
     let template = r#"{"ContainerSpec":{"Image":"x"}}"#.to_owned().into();
     let placed = SlotTask { id: task, node: Some(ME), desired: TaskState::Running, template, ..SlotTask::default() };
     let slot = Value::Slot(Slot { tasks: vec![placed] });
@@ -100,7 +100,7 @@ fn a_task_that_failed_to_start_keeps_its_address_until_it_has_surely_ended() {
 fn a_task_is_prepared_once_the_record_of_its_service_is_here() {
     let mut control = single_manager(NodeStatus::default());
     let mut disk = Disk::default();
-    control.handle_event(Event::Found(Vec::new()), at(0));
+    control.handle_event(Event::ContainersFound(Vec::new()), at(0));
     run_with_actions(&mut control, &mut disk, 0, 4_000);
     let service = ServiceId(7);
     let created = WallTime(0);
@@ -131,7 +131,7 @@ fn records() -> [(Key, Value); 3] {
     let hash = TemplateRef::hash_of(&json);
     let id = TaskId(1);
     let desired = TaskState::Running;
-    let template = TemplateRef::Named(hash);
+    let template = TemplateRef::Hash(hash);
     let task = SlotTask { id, node: Some(ME), desired, index: 2, template, ..SlotTask::default() };
     [
         (Key::Slot(service, SlotName::Replica(1)), Value::Slot(Slot { tasks: vec![task] })),
@@ -145,7 +145,7 @@ fn records() -> [(Key, Value); 3] {
 fn prepared_with(order: [usize; 3], seconds: [u64; 3]) -> Vec<Vec<String>> {
     let mut control = single_manager(NodeStatus::default());
     let mut disk = Disk::default();
-    control.handle_event(Event::Found(Vec::new()), at(0));
+    control.handle_event(Event::ContainersFound(Vec::new()), at(0));
     run_with_actions(&mut control, &mut disk, 0, 4_000);
     let mut time = 4_000;
     let learn = |(record, seconds): (usize, u64)| {
@@ -184,21 +184,21 @@ fn a_task_drains_only_while_other_tasks_serve() {
     let slot = Slot { tasks: vec![task(2, TaskState::Running), task(1, TaskState::Shutdown)] };
     let key = Key::Slot(service, SlotName::Replica(1));
     control.replica.store_mut().put(key, stamp(1), ME, Some(&Value::Slot(slot))).unwrap();
-    let farewell = Farewell { drain: Duration::from_secs(5), ..Farewell::default() };
+    let pre_stop = PreStop { drain: Duration::from_secs(5), ..PreStop::default() };
     let mut assigned = |state, seq| {
         for id in [1, 2] {
-            let mut report = Life::assigned(service, SlotName::Replica(1), at(0)).status;
+            let mut report = Lifecycle::assigned(service, SlotName::Replica(1), at(0)).status;
             report.state = state;
             report.address = Some(Ipv4Addr::LOCALHOST.into());
             let key = Key::TaskStatus(ME, TaskId(id));
             control.replica.store_mut().put(key, stamp(seq + id as u64), ME, Some(&Value::TaskReport(report))).unwrap();
         }
-        let call = DriverCall::Stop { task: TaskId(1), grace: Duration::ZERO, farewell };
+        let call = DriverCall::Stop { task: TaskId(1), grace: Duration::ZERO, pre_stop };
         skip_drain_if_last(call, ME, control.store(), |node| control.nodes.health(node))
     };
     // The manager has heard that the other one runs, and this node has not.
-    let cases = [(TaskState::Starting, 10, farewell), (TaskState::Running, 20, farewell)];
-    for (state, seq, want) in cases.into_iter().chain([(TaskState::Failed, 30, Farewell::default())]) {
-        assert_eq!(assigned(state, seq), DriverCall::Stop { task: TaskId(1), grace: Duration::ZERO, farewell: want });
+    let cases = [(TaskState::Starting, 10, pre_stop), (TaskState::Running, 20, pre_stop)];
+    for (state, seq, want) in cases.into_iter().chain([(TaskState::Failed, 30, PreStop::default())]) {
+        assert_eq!(assigned(state, seq), DriverCall::Stop { task: TaskId(1), grace: Duration::ZERO, pre_stop: want });
     }
 }

@@ -100,7 +100,7 @@ fn templates_are_shared_once_all_nodes_know_them() {
     run(&mut control, &mut disk, 0, 4_000);
     create(&mut control, &mut disk, spec("a", 2, false), 4_000);
     assert_eq!(forms(&control), (0, 0, 2));
-    write(&mut control, &mut disk, Write::RaiseLevel { to: Level::OWN }, 5_000);
+    write(&mut control, &mut disk, Write::RaiseLevel { to: Level::CURRENT }, 5_000);
     update(&mut control, &mut disk, spec("a", 3, false), 6_000);
     assert_eq!(forms(&control), (1, 1, 2), "what is not written again stays as it is");
     let mut next = next_holder(&control, |_| true);
@@ -138,10 +138,10 @@ fn a_template_is_not_written_for_a_slot_that_is_refused() {
     let stamp = Stamp { lineage: 0, epoch: 99, seq: 1 };
     let slot = control.store().slot(ID, SlotName::Replica(1)).cloned().map(Value::Slot);
     control.replica.store_mut().merge(&Store::seal(key, stamp, ME, slot.as_ref()).unwrap());
-    control.take_news();
+    control.take_telemetry();
     update(&mut control, &mut disk, spec("b", 1, true), 5_000);
     assert_eq!(forms(&control), (1, 1, 0));
-    let planned = control.take_news().counts.services_planned;
+    let planned = control.take_telemetry().counts.services_planned;
     assert!((1..10).contains(&planned) && control.unsettled_events() == 0, "planned {planned} times");
 }
 

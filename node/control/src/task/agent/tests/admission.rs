@@ -3,10 +3,10 @@
 use super::*;
 
 /// Returns a task that reserves memory and publishes a port on this node.
-fn demanding(desired: TaskState, memory_bytes: u64) -> Wanted {
+fn demanding(desired: TaskState, memory_bytes: u64) -> Assignment {
     let publish_mode = PublishMode::Host;
     let port = PortConfig { target_port: 80, published_port: 81, publish_mode, ..PortConfig::default() };
-    Wanted { ports: vec![port], ..heavy(desired, memory_bytes) }
+    Assignment { ports: vec![port], ..heavy(desired, memory_bytes) }
 }
 
 #[test]
@@ -17,11 +17,11 @@ fn a_task_is_prepared_in_the_place_of_the_one_that_runs_in_its_slot() {
     let first = demanding(Running, 600 * MIB);
     set(&mut agent, &[(1, first.clone())], at(1));
     answer_all_calls(&mut agent, at(1));
-    let elsewhere = |memory| Wanted { slot: SlotName::Replica(3), ..heavy(Running, memory) };
+    let elsewhere = |memory| Assignment { slot: SlotName::Replica(3), ..heavy(Running, memory) };
     set(&mut agent, &[(1, first.clone()), (2, demanding(Ready, 800 * MIB)), (3, elsewhere(300 * MIB))], at(2));
     let actions = answer_all_calls(&mut agent, at(2));
     assert_eq!(states(&actions), [(2, TaskState::Preparing), (3, Rejected), (2, Ready)], "the larger one counts");
-    let ended = Wanted { desired: Shutdown, ..first };
+    let ended = Assignment { desired: Shutdown, ..first };
     set(&mut agent, &[(1, ended), (2, demanding(Running, 800 * MIB)), (4, elsewhere(200 * MIB))], at(3));
     let actions = answer_all_calls(&mut agent, at(3));
     let told = states(&actions);
@@ -34,7 +34,7 @@ fn a_container_is_not_created_while_another_may_use_its_volumes() {
     let volume = r#"[{"Type":"volume","Source":"db","Target":"/data"}]"#;
     with_volume.container_spec.mounts = serde_json::from_str(volume).unwrap();
     let template = Ok(Arc::new(with_volume));
-    let wanted = |desired| Wanted { template: template.clone(), ..wanted(desired) };
+    let wanted = |desired| Assignment { template: template.clone(), ..wanted(desired) };
     let mut agent = listed_agent();
     set(&mut agent, &[(1, wanted(TaskState::Ready))], at(1));
     let actions = answer_all_calls(&mut agent, at(1));
@@ -53,7 +53,8 @@ fn a_successor_learns_which_ports_have_to_be_free() {
         publish_mode: PublishMode::Host,
         ..Default::default()
     };
-    let with = |desired, ports: &[u16]| Wanted { ports: ports.iter().copied().map(port).collect(), ..wanted(desired) };
+    let with =
+        |desired, ports: &[u16]| Assignment { ports: ports.iter().copied().map(port).collect(), ..wanted(desired) };
     let mut agent = listed_agent();
     let first = (1, with(TaskState::Running, &[81]));
     let ended = (3, with(TaskState::Shutdown, &[82]));
@@ -116,7 +117,7 @@ fn a_task_does_not_wait_for_ever() {
 #[test]
 fn a_task_with_an_unreadable_template_is_rejected() {
     let mut agent = listed_agent();
-    let unreadable = Wanted { template: Err("template: expected value".to_owned()), ..wanted(TaskState::Running) };
+    let unreadable = Assignment { template: Err("template: expected value".to_owned()), ..wanted(TaskState::Running) };
     set(&mut agent, &[(1, unreadable)], at(1));
     let actions = drain(&mut agent);
     assert_eq!(states(&actions), [(1, TaskState::Rejected)]);
@@ -126,7 +127,7 @@ fn a_task_with_an_unreadable_template_is_rejected() {
 #[test]
 fn a_task_waits_for_the_record_of_its_service() {
     let mut agent = listed_agent();
-    let unknown = || Wanted { annotations: Err("not here yet".to_owned()), ..wanted(TaskState::Running) };
+    let unknown = || Assignment { annotations: Err("not here yet".to_owned()), ..wanted(TaskState::Running) };
     set(&mut agent, &[(1, unknown()), (2, unknown())], at(1));
     let actions = drain(&mut agent);
     assert!(calls(&actions).is_empty(), "a container's name and volumes may depend on it: {actions:?}");

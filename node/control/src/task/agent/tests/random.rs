@@ -42,7 +42,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 /// The environment of an agent: wanted tasks, outstanding calls and published reports.
 struct World {
     agent: Agent,
-    wanted: BTreeMap<TaskId, Wanted>,
+    wanted: BTreeMap<TaskId, Assignment>,
     /// Highest desired state of each task so far. Holders only move tasks forward, even if a task was missing for a
     /// while.
     furthest: BTreeMap<TaskId, TaskState>,
@@ -75,7 +75,7 @@ impl World {
                 let furthest = self.furthest.entry(task).or_insert(desired);
                 *furthest = desired.max(*furthest);
                 let desired = *furthest;
-                self.wanted.insert(task, Wanted { fenced, ..heavy(desired, 1 << 28) });
+                self.wanted.insert(task, Assignment { fenced, ..heavy(desired, 1 << 28) });
                 self.agent.set_wanted(self.wanted.clone(), self.now);
             }
             Step::Drop(id) => {
@@ -134,7 +134,7 @@ impl World {
                 self.containers.remove(&task);
                 DriverReport::Removed
             }
-            (_, DriverCall::GiveUp(_)) => unreachable!("it is never outstanding"),
+            (_, DriverCall::CancelPull(_)) => unreachable!("it is never outstanding"),
         };
         self.agent.handle_report(task, report, self.now);
     }
@@ -142,7 +142,7 @@ impl World {
     fn perform(&mut self) {
         while let Some(action) = self.agent.poll_action() {
             match action {
-                AgentAction::Call(task, DriverCall::GiveUp(_)) => {
+                AgentAction::Call(task, DriverCall::CancelPull(_)) => {
                     let waits =
                         matches!(self.outstanding.get(&task), Some(DriverCall::Prepare(_) | DriverCall::Check { .. }));
                     assert!(waits, "only a call that pulls an image is given up");

@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn a_restart_changes_nothing_about_tasks_that_had_ended() {
     let ended = |state, error: &str| {
-        let life = Life::assigned(ServiceId(3), SlotName::Replica(2), at(1));
+        let life = Lifecycle::assigned(ServiceId(3), SlotName::Replica(2), at(1));
         TaskReport { state, since: WallTime(7), error: error.to_owned(), ..life.status }
     };
     let before = BTreeMap::from([
@@ -15,7 +15,7 @@ fn a_restart_changes_nothing_about_tasks_that_had_ended() {
     ]);
     for is_told_first in [false, true] {
         let mut agent = agent();
-        agent.recall(before.clone());
+        agent.restore_reports(before.clone());
         let told = [1, 2, 3].map(|task| (task, wanted(TaskState::Shutdown)));
         if is_told_first {
             set(&mut agent, &told, at(9));
@@ -84,7 +84,7 @@ fn an_unwanted_container_is_removed_only_after_a_manager_was_heard() {
     assert_eq!(
         calls(&actions),
         [
-            &DriverCall::Stop { task: TaskId(1), grace: plan::STOP_GRACE_UNKNOWN, farewell: Farewell::default() },
+            &DriverCall::Stop { task: TaskId(1), grace: plan::STOP_GRACE_UNKNOWN, pre_stop: PreStop::default() },
             &DriverCall::Remove(TaskId(2)),
             &DriverCall::Remove(TaskId(1)),
         ]
@@ -103,7 +103,7 @@ fn a_prepared_container_is_found_and_used() {
 #[test]
 fn a_fenced_slot_starts_nothing_and_keeps_running_tasks() {
     let mut agent = listed_agent();
-    let fenced = |desired| Wanted { fenced: true, ..wanted(desired) };
+    let fenced = |desired| Assignment { fenced: true, ..wanted(desired) };
     set(&mut agent, &[(1, fenced(TaskState::Running)), (2, wanted(TaskState::Running))], at(1));
     answer_all_calls(&mut agent, at(1));
     set(&mut agent, &[(1, fenced(TaskState::Running)), (2, fenced(TaskState::Running))], at(2));

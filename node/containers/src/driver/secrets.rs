@@ -1,0 +1,286 @@
+//! Secrets and configs of tasks as files in memory, which drivers mount into containers.
+//!
+//! A task's files are in a directory of their own in a tmpfs, from before its container is created until it has
+//! started. Then they can be removed: the container's mounts keep the content, which disappears with the container.
+//! With a Docker Engine they stay until it has exited. Nothing is ever written to a disk. The directory has a new name
+//! with each daemon, so that other users, who may write there too, cannot create it first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use rustix::fs::statfs;
+use shoal_control::core::AccessError;
+use shoal_control::task::{ContainerPlan, PlannedFile};
+use shoal_images::fs::{discard, remove_tree};
+use shoal_network::kernel::{RUNTIME_DIR, create_runtime_dir};
+use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::spec::Mount;
+use shoal_protocol::spec::mount::MountKind;
+use shoal_protocol::spec::templates::{self, PayloadContext};
+use shoal_protocol::{Kind, NodeId, ObjectId, TaskId};
+use tokio::sync::Semaphore;
+use zeroize::Zeroizing;
+
+use super::DriverError;
+
+/// Directories where a file system in memory is expected, in the order of preference. A Docker Engine has to see the
+/// same one.
+const TMPFS_DIRECTORIES: [&str; 2] = [RUNTIME_DIR, "/dev/shm"];
+
+/// Types of the file systems that are in memory. Source: Linux, `statfs(2)`.
+const TMPFS_MAGIC: u64 = 0x0102_1994;
+const RAMFS_MAGIC: u64 = 0x8584_58f6;
+
+/// Upper bound on tasks whose files are fetched at the same time; others wait.
+const CONCURRENT_FETCHES_MAX: usize = 4;
+
+/// The source of the contents of secrets and configs.
+#[async_trait]
+pub trait FileSource: Send + Sync + 'static {
+    /// Returns the content of a secret or config that a task of this node uses. Takes a bounded time.
+    async fn content(&self, task: TaskId, file: &PlannedFile) -> Result<FileContent, AccessError>;
+
+    /// Returns the user's credentials at the registry of a task's image; `None` if its service came without any. Takes
+    /// a bounded time.
+    async fn credentials(&self, task: TaskId) -> Result<Option<RegistryAuth>, AccessError>;
+}
+
+/// The content of a secret or config.
+#[derive(Debug, Clone)]
+pub struct FileContent {
+    pub bytes: Zeroizing<Vec<u8>>,
+    /// True if the content is a template, which this node expands.
+    pub is_template: bool,
+}
+
+/// Contents that are known in advance, by the identifiers of secrets and configs. Content that begins with `{{` is a
+/// template. Test support that the daemon never uses.
+#[derive(Debug, Default)]
+pub struct StaticFiles(pub BTreeMap<ObjectId, Vec<u8>>);
+
+#[async_trait]
+impl FileSource for StaticFiles {
+    async fn content(&self, _: TaskId, file: &PlannedFile) -> Result<FileContent, AccessError> {
+        let bytes = self.0.get(&file.id).cloned().ok_or_else(|| AccessError::Refused("it is not known".to_owned()))?;
+        Ok(FileContent { is_template: bytes.starts_with(b"{{"), bytes: Zeroizing::new(bytes) })
+    }
+
+    async fn credentials(&self, _: TaskId) -> Result<Option<RegistryAuth>, AccessError> {
+        Ok(None)
+    }
+}
+
+/// The reason why a task's files or credentials are not available.
+#[derive(Debug, thiserror::Error)]
+pub enum FileError {
+    /// A secret, config or certificate was not handed out.
+    #[error(transparent)]
+    Withheld(#[from] AccessError),
+    /// The files could not be stored in memory.
+    #[error(transparent)]
+    Memory(#[from] DriverError),
+}
+
+/// The files of a node's tasks.
+pub struct TaskFiles {
+    source: Arc<dyn FileSource>,
+    node: NodeId,
+    fetches: Semaphore,
+    /// The node's directory in memory, once there is one. Locked while directories of tasks are created or removed.
+    directory: Mutex<Option<PathBuf>>,
+    /// The node's own API socket. Tasks that mount an engine's socket get this one.
+    socket: Option<PathBuf>,
+}
+
+/// Paths at which programs expect Docker's API.
+const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+
+/// Redirects mounts of Docker's socket to the node's own API socket.
+pub(crate) fn replace_docker_socket(socket: Option<&Path>, mounts: &mut [Mount]) {
+    let Some(socket) = socket else { return };
+    for mount in mounts.iter_mut().filter(|mount| ENGINE_SOCKETS.contains(&mount.source.as_str())) {
+        mount.source = socket.to_string_lossy().into_owned();
+    }
+}
+
+/// Lists the directories in memory that daemons of this node, present or past, have created for their tasks.
+pub fn directories(node: &str) -> Vec<PathBuf> {
+    let own = rustix::process::geteuid().as_raw();
+    let entries = TMPFS_DIRECTORIES.into_iter().filter_map(|memory| fs::read_dir(memory).ok()).flatten().flatten();
+    let named = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&format!("shoal-{node}")));
+    // Other users may have created entries with such names.
+    let of_node = named.filter(|entry| entry.metadata().is_ok_and(|status| status.is_dir() && status.uid() == own));
+    of_node.map(|entry| entry.path()).collect()
+}
+
+/// Removes the files that daemons of a node have made, except those of some tasks.
+pub fn clear(node: NodeId, except: &BTreeSet<TaskId>) {
+    let except: BTreeSet<String> = except.iter().map(TaskId::to_string).collect();
+    for directory in directories(&node.to_string()) {
+        let tasks = fs::read_dir(&directory).into_iter().flatten().flatten();
+        for task in tasks.filter(|task| !except.contains(&*task.file_name().to_string_lossy())) {
+            discard(&task.path());
+        }
+        // This fails, as it should, while files are left.
+        let _ = fs::remove_dir(directory);
+    }
+}
+
+impl TaskFiles {
+    /// Creates the files of a node, of which there are none yet.
+    pub fn new(node: NodeId, source: Arc<dyn FileSource>) -> Self {
+        let fetches = Semaphore::new(CONCURRENT_FETCHES_MAX);
+        Self { source, node, fetches, directory: Mutex::default(), socket: None }
+    }
+
+    /// Sets the node's own API socket. Tasks that mount Docker's socket get this one, because Docker Engine does not
+    /// know the cluster.
+    pub fn with_socket(mut self, socket: Option<PathBuf>) -> Self {
+        self.socket = socket;
+        self
+    }
+
+    /// Fetches the files of a plan, stores them in memory and returns the plan with mounts of them. Replaces files of
+    /// an earlier call.
+    pub async fn provide(&self, plan: &ContainerPlan) -> Result<ContainerPlan, FileError> {
+        let mut plan = plan.clone();
+        replace_docker_socket(self.socket.as_deref(), &mut plan.spec.mounts);
+        if plan.files.is_empty() {
+            return Ok(plan);
+        }
+        let _permit = self.fetches.acquire().await; // the semaphore is never closed
+        let mut contents = Vec::new();
+        for file in &plan.files {
+            let content = self.source.content(plan.task, file).await.map_err(|error| with_file_name(file, error))?;
+            contents.push(content);
+        }
+        let mounts = self.write(&plan, &expand_templates(&plan, contents)?)?;
+        plan.spec.mounts.extend(mounts);
+        Ok(plan)
+    }
+
+    /// Fetches the user's credentials at the registry of a task's image, if there are any. They are not stored.
+    pub async fn credentials(&self, task: TaskId) -> Result<Option<RegistryAuth>, FileError> {
+        let _permit = self.fetches.acquire().await;
+        let text = |reason: String| format!("registry credentials: {reason}");
+        self.source.credentials(task).await.map_err(|error| {
+            FileError::Withheld(match error {
+                AccessError::NotYet(reason) => AccessError::NotYet(text(reason)),
+                AccessError::Refused(reason) => AccessError::Refused(text(reason)),
+            })
+        })
+    }
+
+    /// Removes the files of a task, also those that an earlier daemon has made.
+    pub fn remove(&self, task: TaskId) {
+        let mut path = self.directory.lock();
+        for directory in directories(&self.node.to_string()) {
+            discard(&directory.join(task.to_string()));
+            // This fails, as it should, while there are files of other tasks.
+            if fs::remove_dir(&directory).is_ok() {
+                path.take_if(|own| *own == directory);
+            }
+        }
+    }
+
+    fn write(&self, plan: &ContainerPlan, contents: &[Zeroizing<Vec<u8>>]) -> Result<Vec<Mount>, DriverError> {
+        let mut path = self.directory.lock();
+        let root = match &*path {
+            Some(directory) if directory.exists() => directory,
+            Some(_) | None => path.insert(create_directory(self.node)?),
+        };
+        let failed = |error: io::Error| {
+            DriverError::Failed { what: format!("failed to store files in {}", root.display()), source: error.into() }
+                .or_full(root)
+        };
+        let directory = root.join(plan.task.to_string());
+        remove_tree(&directory).map_err(failed)?;
+        fs::DirBuilder::new().mode(0o700).create(&directory).map_err(failed)?;
+        let mut mounts = Vec::new();
+        for (number, (file, content)) in plan.files.iter().zip(contents).enumerate() {
+            let path = directory.join(number.to_string());
+            write_file(&path, file, content).map_err(failed)?;
+            mounts.push(Mount {
+                kind: MountKind::Bind,
+                source: path.to_string_lossy().into_owned(),
+                target: file.path.clone(),
+                read_only: true,
+                ..Mount::default()
+            });
+        }
+        Ok(mounts)
+    }
+}
+
+/// Expands the contents that are templates. As with Swarm, a template sees the other files unexpanded.
+fn expand_templates(plan: &ContainerPlan, contents: Vec<FileContent>) -> Result<Vec<Zeroizing<Vec<u8>>>, AccessError> {
+    let of = |kind| {
+        let files = plan.files.iter().zip(&contents).filter(move |(file, _)| file.kind == kind);
+        files.map(|(file, content)| (file.target.as_str(), content.bytes.as_slice())).collect::<Vec<_>>()
+    };
+    let secrets = of(Kind::Secret);
+    let configs = of(Kind::Config);
+    let context = PayloadContext { task: &plan.context, env: &plan.spec.env, secrets: &secrets, configs: &configs };
+    let mut expanded = Vec::new();
+    for (file, content) in plan.files.iter().zip(&contents) {
+        expanded.push(if content.is_template {
+            let text = templates::expand_payload(&content.bytes, context)
+                .map_err(|error| with_file_name(file, AccessError::Refused(error.to_string())))?;
+            Zeroizing::new(text.into_bytes())
+        } else {
+            content.bytes.clone()
+        });
+    }
+    Ok(expanded)
+}
+
+fn with_file_name(file: &PlannedFile, error: AccessError) -> AccessError {
+    let text = |reason: String| format!("{} {}: {reason}", file.kind.name(), file.name);
+    match error {
+        AccessError::NotYet(reason) => AccessError::NotYet(text(reason)),
+        AccessError::Refused(reason) => AccessError::Refused(text(reason)),
+    }
+}
+
+/// Creates a directory in memory that only this user can access.
+fn create_directory(node: NodeId) -> Result<PathBuf, DriverError> {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let mut reasons = Vec::new();
+    // If this fails, the next directory is tried.
+    let _ = create_runtime_dir();
+    for memory in TMPFS_DIRECTORIES.map(Path::new) {
+        let is_in_memory =
+            statfs(memory).is_ok_and(|status| [TMPFS_MAGIC, RAMFS_MAGIC].contains(&(status.f_type as u64)));
+        if !is_in_memory {
+            reasons.push(format!("{} is not in memory", memory.display()));
+            continue;
+        }
+        let directory = memory.join(format!("shoal-{node}-{:x}", since.as_nanos()));
+        match fs::DirBuilder::new().mode(0o700).create(&directory) {
+            Ok(()) => return Ok(directory),
+            Err(error) => reasons.push(format!("{}: {error}", directory.display())),
+        }
+    }
+    Err(DriverError::Refused(format!(
+        "failed to store secrets and configs in memory: {}; mount a tmpfs at {}",
+        reasons.join(", "),
+        TMPFS_DIRECTORIES[1]
+    )))
+}
+
+fn write_file(path: &Path, file: &PlannedFile, content: &[u8]) -> io::Result<()> {
+    let mut handle = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    handle.write_all(content)?;
+    chown(path, Some(file.uid), Some(file.gid))?;
+    fs::set_permissions(path, fs::Permissions::from_mode(file.mode))
+}
+
+#[cfg(test)]
+mod tests;

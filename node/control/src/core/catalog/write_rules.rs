@@ -1,0 +1,428 @@
+//! Validates a write at the holder of the catalog lease, and returns the records that it changes.
+//!
+//! This module does not know whether records are durable or whether a request was sent before. Of the leases it only
+//! uses the rules for choosing voters.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_protocol::object::Sealed;
+use shoal_protocol::spec::{Availability, NodeSpec, PortConfig, ServiceSpec};
+use shoal_protocol::token::Role;
+use shoal_protocol::value::{ClusterObject, NodeObject, ServiceObject, Value};
+use shoal_protocol::write::{CredentialsChange, Write, WriteError, Written};
+use shoal_protocol::{Key, NodeId, ServiceId, WallTime};
+
+use crate::drain::{self, DrainRequest};
+use crate::store::Store;
+use crate::{allocator, lease};
+
+mod credentials;
+pub(super) mod level;
+mod objects;
+#[cfg(test)]
+mod tests;
+mod updates;
+
+pub use objects::{DATA_BYTES_TOTAL_MAX, OBJECTS_MAX};
+use updates::History;
+
+/// Upper bound on the services of a cluster. Further ones are refused.
+pub const SERVICES_MAX: usize = 10_000;
+
+/// The records to write for one request, and the answer once they are decided.
+#[derive(Debug, Clone, PartialEq)]
+pub struct PlannedWrite {
+    /// New values by key; `None` removes the object.
+    pub changes: Vec<(Key, Option<Value>)>,
+    /// The answer for the user.
+    pub written: Written,
+    /// True if these changes only prepare the write, which has to be checked again after them.
+    pub is_first_step: bool,
+}
+
+impl PlannedWrite {
+    fn one(key: Key, value: Option<Value>, index: u64) -> Self {
+        let written = Written { index, warnings: Vec::new() };
+        Self { changes: vec![(key, value)], written, is_first_step: false }
+    }
+
+    /// Lists a node as an owner of the managers' key before it becomes a manager. The key then has to be replaced when
+    /// the node is no manager any more.
+    fn with_key_owner(mut self, node: NodeId, store: &Store, at: WriteVersion) -> Self {
+        if let Some(cluster) = store.cluster().filter(|cluster| !cluster.keys.contains_key(&node)) {
+            let mut cluster = ClusterObject { index: at.index, updated: at.wall, ..cluster.clone() };
+            cluster.keys.insert(node, Vec::new());
+            self.changes.push((Key::Cluster, Some(Value::Cluster(cluster))));
+        }
+        self
+    }
+
+    /// Returns the decision for a write that changes nothing.
+    fn unchanged(index: u64) -> Self {
+        Self { changes: Vec::new(), written: Written { index, warnings: Vec::new() }, is_first_step: false }
+    }
+}
+
+/// The index and the time of a write.
+#[derive(Debug, Clone, Copy)]
+pub struct WriteVersion {
+    /// The `Version.Index` for changed objects, greater than every earlier one.
+    pub index: u64,
+    /// The time of day. It is only shown to users.
+    pub wall: WallTime,
+}
+
+/// Checks a write and returns the records that carry it out. `is_down` returns whether a node has failed or left.
+pub fn plan_write(
+    write: &Write,
+    store: &Store,
+    is_down: impl Fn(NodeId) -> bool,
+    at: WriteVersion,
+) -> Result<PlannedWrite, WriteError> {
+    // The node that took the request made the same check, but may run another version.
+    write.check()?;
+    match write {
+        Write::CreateService { id, spec, credentials } => create_service(*id, spec, credentials.as_ref(), store, at),
+        Write::UpdateService { id, version, spec, rollback, credentials } => {
+            update_service(*id, *version, spec, credentials, *rollback, store, at)
+        }
+        Write::ResealCredentials { id, version, credentials, previous } => {
+            credentials::reseal(*id, *version, credentials, previous, store)
+        }
+        Write::RemoveService { id } => match Key::Service(*id) {
+            key if store.is_removed(&key) => Err(not_found("service", *id)),
+            // A service can be removed even if its record cannot be read.
+            key if store.stamp(&key).is_some() => Ok(PlannedWrite::one(key, None, 0)),
+            _ => Err(not_found("service", *id)),
+        },
+        Write::AdmitNode { id, role, availability } => admit_node(*id, *role, *availability, store, at),
+        Write::UpdateNode { id, version, spec } => update_node(*id, *version, spec, store, is_down, at),
+        Write::DrainForShutdown { id, is_back } => set_self_drain(*id, *is_back, store, at),
+        Write::RemoveNode { id, force } => remove_node(*id, *force, store, is_down, at),
+        Write::UpdateCluster { cluster } => update_cluster(cluster, store, at),
+        Write::CreateObject { kind, id, spec, data, key_generation } => {
+            objects::create(*kind, *id, spec, data, *key_generation, store, at)
+        }
+        Write::ResealSecret { id, key_generation, data } => objects::reseal(*id, *key_generation, data, store),
+        Write::UpdateObject { kind, id, version, spec } => objects::update(*kind, *id, *version, spec, store, at),
+        Write::RemoveObject { kind, id } => objects::remove(*kind, *id, store),
+        Write::RaiseLevel { to } => level::raise(*to, store, at),
+    }
+}
+
+fn not_found(kind: &str, id: impl std::fmt::Display) -> WriteError {
+    WriteError::NotFound(format!("{kind} {id} not found"))
+}
+
+/// Returns the error for an object that has no value in the state: it does not exist, or this version cannot read its
+/// record.
+fn missing_object(key: &Key, kind: &str, id: impl std::fmt::Display, store: &Store) -> WriteError {
+    match store.unreadable(key) {
+        None => not_found(kind, id),
+        Some(error) => WriteError::Precondition(format!(
+            "failed to read the record of {kind} {id}: {error}; update shoald on all managers, or remove the {kind}"
+        )),
+    }
+}
+
+fn read_service_spec(json: &str) -> Result<ServiceSpec, WriteError> {
+    ServiceSpec::parse(json).map_err(|error| WriteError::Invalid(error.to_string()))
+}
+
+fn create_service(
+    id: ServiceId,
+    json: &str,
+    credentials: Option<&Sealed>,
+    store: &Store,
+    at: WriteVersion,
+) -> Result<PlannedWrite, WriteError> {
+    credentials::check(credentials)?;
+    let spec = read_service_spec(json)?;
+    if store.stamp(&Key::Service(id)).is_some() {
+        return Err(WriteError::Conflict(format!("service {id} already exists or was removed")));
+    }
+    if store.services().any(|(_, _, other)| other.name == spec.name) {
+        return Err(WriteError::Conflict(format!(
+            "name conflicts with an existing object: service {} already exists",
+            spec.name
+        )));
+    }
+    if store.services().count() >= SERVICES_MAX {
+        return Err(WriteError::Precondition(format!("the cluster has {SERVICES_MAX} services, which is the limit")));
+    }
+    objects::check_used(&spec, store)?;
+    let ports = allocate_ports(id, &spec, &[], store)?;
+    let service = ServiceObject {
+        index: at.index,
+        created: at.wall,
+        updated: at.wall,
+        spec: json.to_owned(),
+        previous_spec: None,
+        rolled_back: false,
+        ports,
+        credentials: credentials.cloned(),
+        previous_credentials: None,
+        update: None,
+    };
+    Ok(PlannedWrite::one(Key::Service(id), Some(Value::Service(service)), at.index))
+}
+
+fn update_service(
+    id: ServiceId,
+    version: u64,
+    json: &str,
+    credentials: &CredentialsChange,
+    rollback: bool,
+    store: &Store,
+    at: WriteVersion,
+) -> Result<PlannedWrite, WriteError> {
+    let current = store.service(id).ok_or_else(|| missing_object(&Key::Service(id), "service", id, store))?;
+    let json = match (rollback, &current.previous_spec) {
+        (false, _) => json,
+        (true, Some(previous)) => previous,
+        (true, None) => {
+            // These are Docker's words, from which people find out what to do.
+            let text = format!("service {id} does not have a previous spec");
+            let why = "its last update was rolled back already; to try that again, use 'service update'";
+            return Err(WriteError::Precondition(if current.rolled_back { format!("{text}: {why}") } else { text }));
+        }
+    };
+    if current.index != version {
+        return Err(WriteError::OutOfSequence);
+    }
+    let spec = read_service_spec(json)?;
+    if let Some(before) = store.service_spec(id) {
+        if before.name != spec.name {
+            return Err(WriteError::Invalid("renaming services is not supported".to_owned()));
+        }
+        if before.mode.kind().name() != spec.mode.kind().name() {
+            return Err(WriteError::Invalid("service mode change is not allowed".to_owned()));
+        }
+    }
+    let credentials = if rollback { &CredentialsChange::Previous } else { credentials };
+    let credentials = credentials::changed(id, current, credentials)?;
+    objects::check_used(&spec, store)?;
+    let ports = allocate_ports(id, &spec, &current.ports, store)?;
+    let History { previous_spec, previous_credentials, rolled_back, update } =
+        updates::history(id, current, &spec, rollback, store);
+    let index = at.index;
+    let service = ServiceObject {
+        index,
+        created: current.created,
+        updated: at.wall,
+        spec: json.to_owned(),
+        previous_spec,
+        rolled_back,
+        ports,
+        credentials,
+        previous_credentials,
+        update,
+    };
+    Ok(PlannedWrite::one(Key::Service(id), Some(Value::Service(service)), index))
+}
+
+fn allocate_ports(
+    id: ServiceId,
+    spec: &ServiceSpec,
+    before: &[PortConfig],
+    store: &Store,
+) -> Result<Vec<PortConfig>, WriteError> {
+    let unreadable: Vec<(ServiceId, String, Vec<PortConfig>)> = store
+        .unreadable_services()
+        .map(|service| (service, service.to_string(), store.ports_of_tasks(service)))
+        .collect();
+    let others: BTreeMap<ServiceId, (&str, &[PortConfig])> = store
+        .services()
+        .map(|(other, object, spec)| (other, (spec.name.as_str(), object.ports.as_slice())))
+        .chain(unreadable.iter().map(|(other, name, ports)| (*other, (name.as_str(), ports.as_slice()))))
+        .filter(|(other, _)| *other != id)
+        .collect();
+    allocator::allocate(&spec.endpoint_spec.ports, before, &others)
+        .map_err(|error| WriteError::Invalid(error.to_string()))
+}
+
+fn admit_node(
+    id: NodeId,
+    role: Role,
+    availability: Availability,
+    store: &Store,
+    at: WriteVersion,
+) -> Result<PlannedWrite, WriteError> {
+    if store.is_banned(id) {
+        return Err(WriteError::Conflict(format!("node {id} was removed from this cluster and cannot come back")));
+    }
+    if let Some(existing) = store.node(id) {
+        let same = store.node_spec(id).is_some_and(|spec| spec.role == role);
+        return if same {
+            Ok(PlannedWrite::unchanged(existing.index))
+        } else {
+            Err(WriteError::Conflict(format!("node {id} is a member with another role")))
+        };
+    }
+    let spec = NodeSpec { role, availability, ..NodeSpec::default() };
+    let spec = serde_json::to_string(&spec).map_err(|error| WriteError::Invalid(error.to_string()))?;
+    let node = NodeObject { index: at.index, created: at.wall, updated: at.wall, spec };
+    let decision = PlannedWrite::one(Key::Node(id), Some(Value::Node(node)), at.index);
+    Ok(if role == Role::Manager { decision.with_key_owner(id, store, at) } else { decision })
+}
+
+fn update_node(
+    id: NodeId,
+    version: u64,
+    json: &str,
+    store: &Store,
+    is_down: impl Fn(NodeId) -> bool,
+    at: WriteVersion,
+) -> Result<PlannedWrite, WriteError> {
+    let spec = NodeSpec::parse(json).map_err(|error| WriteError::Invalid(error.to_string()))?;
+    let current = store.node(id).ok_or_else(|| missing_object(&Key::Node(id), "node", id, store))?;
+    if current.index != version {
+        return Err(WriteError::OutOfSequence);
+    }
+    let is_demoted =
+        store.node_spec(id).is_some_and(|before| (before.role, spec.role) == (Role::Manager, Role::Worker));
+    if is_demoted {
+        check_managers_without(id, "demote", store, is_down)?;
+    }
+    let index = at.index;
+    let spec_json = serde_json::to_string(&spec).map_err(|error| WriteError::Invalid(error.to_string()))?;
+    let node = NodeObject { index, created: current.created, updated: at.wall, spec: spec_json };
+    let decision = PlannedWrite::one(Key::Node(id), Some(Value::Node(node)), index);
+    Ok(if spec.role == Role::Manager { decision.with_key_owner(id, store, at) } else { decision })
+}
+
+/// Drains a node at its own request, or undoes that.
+fn set_self_drain(id: NodeId, is_back: bool, store: &Store, at: WriteVersion) -> Result<PlannedWrite, WriteError> {
+    let current = store.node(id).ok_or_else(|| missing_object(&Key::Node(id), "node", id, store))?;
+    let ask = if is_back { DrainRequest::Resume } else { DrainRequest::Drain };
+    let Some(spec) = drain::updated_spec(ask, &current.spec, current.index, at.index) else {
+        return Ok(PlannedWrite::unchanged(current.index));
+    };
+    let node = NodeObject { index: at.index, created: current.created, updated: at.wall, spec };
+    Ok(PlannedWrite::one(Key::Node(id), Some(Value::Node(node)), at.index))
+}
+
+/// Removes a node. A manager is demoted first: its vote may be needed until other voters are in place, and a removed
+/// node cannot vote.
+fn remove_node(
+    id: NodeId,
+    force: bool,
+    store: &Store,
+    is_down: impl Fn(NodeId) -> bool,
+    at: WriteVersion,
+) -> Result<PlannedWrite, WriteError> {
+    if !store.is_listed(id) {
+        return Err(not_found("node", id));
+    }
+    let is_worker = store.node_spec(id).is_some_and(|spec| spec.role == Role::Worker);
+    if !force && !is_down(id) && !is_worker {
+        // These are Docker's words, from which clients know what to do.
+        let text = format!(
+            "node {id} is a cluster manager and is a member of the raft cluster. It must be demoted to worker before \
+             removal"
+        );
+        return Err(WriteError::Precondition(text));
+    }
+    if !force && !is_down(id) {
+        return Err(WriteError::Precondition(format!("node {id} is not down and can't be removed")));
+    }
+    if is_worker {
+        return Ok(PlannedWrite::one(Key::Node(id), None, 0));
+    }
+    check_managers_without(id, "remove", store, &is_down)?;
+    let (Some(node), Some(spec)) = (store.node(id), store.node_spec(id)) else {
+        // No manager can read the node's record, so it cannot be demoted first.
+        return Ok(PlannedWrite::one(Key::Node(id), None, 0));
+    };
+    let spec = NodeSpec { role: Role::Worker, ..spec.clone() };
+    let spec = serde_json::to_string(&spec).map_err(|error| WriteError::Invalid(error.to_string()))?;
+    let demotion = update_node(id, node.index, &spec, store, is_down, at)?;
+    Ok(PlannedWrite { is_first_step: true, ..demotion })
+}
+
+/// Refuses to demote or remove a manager unless another live manager has the keys and the remaining live managers can
+/// form a majority.
+fn check_managers_without(
+    id: NodeId,
+    what: &str,
+    store: &Store,
+    is_down: impl Fn(NodeId) -> bool,
+) -> Result<(), WriteError> {
+    let others = || store.nodes().filter(|(other, _, spec)| *other != id && spec.role == Role::Manager);
+    let text = if others().next().is_none() {
+        format!("attempting to {what} the last manager of the swarm")
+    } else if !others().any(|(other, ..)| !is_down(other)) {
+        format!("node {id} is the last manager that is not down: promote another node, or bring a manager back")
+    } else if !others().any(|(other, ..)| !is_down(other) && has_key(other, store)) {
+        format!("node {id} is the only manager with the keys of the cluster: try again in a moment")
+    } else if let Some((alive, voters)) = minority_without(id, store, is_down) {
+        format!(
+            "failed to {what} node {id}: {alive} of the {voters} managers that would vote then are up, which is no \
+             majority; remove or demote managers that are down first"
+        )
+    } else {
+        return Ok(());
+    };
+    Err(WriteError::Precondition(text))
+}
+
+/// Returns the numbers of live voters and of all voters that there would be without a manager. Returns `None` if the
+/// live ones would be a majority.
+fn minority_without(id: NodeId, store: &Store, is_down: impl Fn(NodeId) -> bool) -> Option<(usize, usize)> {
+    let managers = store.nodes().filter(|(other, _, spec)| *other != id && spec.role == Role::Manager);
+    let managers: BTreeSet<NodeId> = managers.map(|(other, ..)| other).collect();
+    let alive = managers.iter().copied().filter(|other| !is_down(*other)).collect();
+    let voters = lease::desired_voters(store.voters()?, &alive, &managers, &BTreeSet::new());
+    let present = voters.iter().filter(|voter| alive.contains(voter)).count();
+    (present * 2 <= voters.len()).then_some((present, voters.len()))
+}
+
+fn has_key(node: NodeId, store: &Store) -> bool {
+    store.cluster().is_none_or(|cluster| cluster.is_key_known_to(node, store.node_status(node)))
+}
+
+fn update_cluster(cluster: &ClusterObject, store: &Store, at: WriteVersion) -> Result<PlannedWrite, WriteError> {
+    let Some(current) = store.cluster() else {
+        return Err(WriteError::NotFound("the cluster has no settings yet".to_owned()));
+    };
+    if current.id != cluster.id {
+        return Err(WriteError::Invalid("a cluster's identity cannot be changed".to_owned()));
+    }
+    if current.index != cluster.index {
+        return Err(WriteError::OutOfSequence);
+    }
+    let is_same_root = current.root_pem == cluster.root_pem;
+    if is_same_root != (current.key_generation == cluster.key_generation)
+        || !is_same_root && cluster.key_generation != current.key_generation + 1
+    {
+        return Err(WriteError::Invalid("a new root needs the next key generation".to_owned()));
+    }
+    let is_left_out = |(node, _, spec): (NodeId, &NodeObject, &NodeSpec)| {
+        spec.role == Role::Manager && !cluster.keys.contains_key(&node)
+    };
+    if !is_same_root && store.nodes().any(is_left_out) {
+        // That manager was promoted while the keys were created. Without them it could not order writes.
+        return Err(WriteError::Precondition(
+            "a manager was added after the keys were created; create them again".to_owned(),
+        ));
+    }
+    let has_key = |voter: &&NodeId| cluster.keys.get(voter).is_some_and(|key| !key.is_empty());
+    if !is_same_root && store.voters().is_some_and(|all| all.members.iter().filter(has_key).count() < all.majority()) {
+        // This write survives the loss of any minority of the voters, so the key has to survive it too.
+        return Err(WriteError::Precondition(
+            "fewer than a majority of the managers that vote would get the new keys; create them again".to_owned(),
+        ));
+    }
+    if !is_same_root && !store.nodes().any(|(node, _, spec)| spec.role == Role::Manager && has_key(&&node)) {
+        // A demoted node votes until it is replaced, but hands the key to nobody: all secrets would be lost.
+        return Err(WriteError::Precondition(
+            "the managers that would get the new keys were demoted meanwhile; create the keys again".to_owned(),
+        ));
+    }
+    if !(current.lock..=current.lock + 1).contains(&cluster.lock) || cluster.settings.auto_lock && cluster.lock == 0 {
+        return Err(WriteError::Invalid("a new unlock key needs the next number".to_owned()));
+    }
+    let index = at.index;
+    let cluster = ClusterObject { index, created: current.created, updated: at.wall, ..cluster.clone() };
+    Ok(PlannedWrite::one(Key::Cluster, Some(Value::Cluster(cluster)), index))
+}

@@ -1,0 +1,85 @@
+//! Raises the cluster's level once every member runs a version that can read it.
+
+use shoal_protocol::value::Value;
+use shoal_protocol::write::WriteError;
+use shoal_protocol::{Key, Level};
+
+use super::{PlannedWrite, WriteVersion};
+use crate::store::Store;
+
+pub(super) fn raise(to: Level, store: &Store, at: WriteVersion) -> Result<PlannedWrite, WriteError> {
+    check(to, store)?;
+    if to <= store.level() {
+        return Ok(PlannedWrite::unchanged(0));
+    }
+    Ok(PlannedWrite::one(Key::LEVEL, Some(Value::Level(to)), at.index))
+}
+
+/// Refuses a level that some member cannot read, or may not be able to read. Nodes that are down count too, as they
+/// will come back.
+pub(in crate::core) fn check(to: Level, store: &Store) -> Result<(), WriteError> {
+    let behind = store.listed().filter_map(|node| {
+        let name = store.hostname_or_id(node);
+        match store.node_status(node).map(|status| (status.version.as_str(), Level::from_version(&status.version))) {
+            Some((_, Some(level))) if level >= to => None,
+            Some((version, Some(_))) => Some(format!("{name} runs {version}")),
+            Some((_, None)) | None => Some(format!("the version of {name} is not known")),
+        }
+    });
+    let behind: Vec<String> = behind.collect();
+    if behind.is_empty() {
+        return Ok(());
+    }
+    Err(WriteError::Precondition(format!(
+        "failed to finish the upgrade to {to}: {}; upgrade these nodes, or remove them from the cluster",
+        behind.join(", ")
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_protocol::spec::Availability;
+    use shoal_protocol::token::Role;
+    use shoal_protocol::value::NodeStatus;
+    use shoal_protocol::write::Write;
+    use shoal_protocol::{NodeId, Stamp};
+
+    use super::super::tests::apply_write;
+    use super::*;
+
+    const RAISE: Write = Write::RaiseLevel { to: Level(3) };
+
+    fn report(store: &mut Store, node: u128, version: &str) {
+        let id = NodeId(node);
+        let hostname = format!("n{node}");
+        let status = NodeStatus { hostname, version: version.to_owned(), ..NodeStatus::default() };
+        let seq = store.stamp(&Key::NodeStatus(id)).map_or(1, |stamp| stamp.seq + 1);
+        let stamp = Stamp { seq, ..Stamp::default() };
+        store.put(Key::NodeStatus(id), stamp, id, Some(&Value::NodeStatus(status))).unwrap();
+    }
+
+    #[test]
+    fn an_upgrade_is_finished_only_once_every_member_runs_the_new_version() {
+        let mut store = Store::new();
+        for id in [1, 2, 3].map(NodeId) {
+            let admit = Write::AdmitNode { id, role: Role::Manager, availability: Availability::Active };
+            apply_write(&mut store, &admit).unwrap();
+        }
+        report(&mut store, 1, "0.2.0");
+        report(&mut store, 2, "0.1.0");
+        let refused = apply_write(&mut store, &RAISE).unwrap_err();
+        let unknown = NodeId(3);
+        let want = format!(
+            "failed to finish the upgrade to 0.2: n2 runs 0.1.0, the version of {unknown} is not known; upgrade these \
+             nodes, or remove them from the cluster"
+        );
+        assert_eq!(refused, want);
+        assert_eq!(store.level(), Level::FIRST);
+        report(&mut store, 2, "0.2.1");
+        report(&mut store, 3, "0.3.0");
+        apply_write(&mut store, &RAISE).unwrap();
+        assert_eq!(store.level(), Level(3));
+        assert_eq!(apply_write(&mut store, &RAISE), Ok(0), "it stays as it is");
+        assert!(apply_write(&mut store, &Write::RaiseLevel { to: Level(4) }).is_err());
+    }
+}

@@ -1,0 +1,471 @@
+//! The lifecycle of one task on its node, as a state machine: tracks the container and the outstanding driver call, and
+//! decides the next call.
+//!
+//! It knows nothing of other tasks or of records, and time only matters for backoff. The task's state only moves
+//! forward: once the task has ended, later events can only concern its container.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use shoal_protocol::record::SlotName;
+use shoal_protocol::units::human_size;
+use shoal_protocol::value::TaskReport;
+use shoal_protocol::{Now, ServiceId, TaskState, Time, WallTime};
+
+use super::health::HealthStatus;
+use super::{DriverReport, FoundContainer, FoundState, Running};
+use crate::backoff;
+
+/// Number of failed attempts to stop a container after which it is removed by force, including its output.
+pub const STOP_ATTEMPTS_MAX: u32 = 3;
+
+/// Backoff after the first failed attempt to stop or remove a container. It doubles up to [`RETRY_DELAY_MAX`].
+pub const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+
+/// Upper bound on that backoff. Retries never end: a container that cannot be removed is a leak that has to be
+/// reported, and an engine may be back after an hour.
+pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
+
+/// Backoff before preparing a task again while something it needs is missing. It doubles up to [`PREPARE_DELAY_MAX`].
+/// Retries continue as long as the task is wanted.
+pub const PREPARE_DELAY_MIN: Duration = Duration::from_millis(250);
+
+/// Upper bound on the backoff between attempts to prepare a task.
+pub const PREPARE_DELAY_MAX: Duration = Duration::from_secs(8);
+
+/// Upper bound on a stored error text in bytes. Drivers pass on errors of other programs, and the text is sent to every
+/// node.
+pub const ERROR_BYTES_MAX: usize = 512;
+
+/// Error of a task that ended because its container was unhealthy, in Docker's words.
+const UNHEALTHY: &str = "dockerexec: unhealthy container";
+
+/// Upper bound on the output of the last health check that is included in an error, in bytes.
+const CHECK_OUTPUT_BYTES_MAX: usize = 200;
+
+/// The state of a task's container, as far as it is known.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Container {
+    /// There is no container.
+    Absent,
+    /// The container may have been created, but was never started.
+    Created,
+    /// The container runs.
+    Running,
+    /// The container has ended and still exists.
+    Ended,
+    /// Starting the container failed in a way that does not tell whether it runs.
+    Unknown,
+}
+
+/// The kinds of driver call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Call {
+    /// Get the image and create the container, or check whether that is possible.
+    Prepare,
+    /// Start the prepared container.
+    Start,
+    /// Stop the container, with its grace period.
+    Stop,
+    /// Remove the container and everything that belongs to it.
+    Remove,
+    /// Cancel the pull of the image for which the outstanding [`Call::Prepare`] waits. Is never outstanding itself.
+    CancelPull,
+}
+
+/// The goal for a task, derived from its desired state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Goal {
+    /// Leave the task as it is, because the desired state is uncertain.
+    Keep,
+    /// Prepare the container, but do not start it.
+    Ready,
+    /// Run the container.
+    Run,
+    /// Stop the container and keep its output.
+    Stop,
+    /// Stop the container and remove everything.
+    Discard,
+}
+
+/// The state of one task on its node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Lifecycle {
+    /// Report about the task that the node publishes.
+    pub status: TaskReport,
+    /// State of the task's container.
+    pub container: Container,
+    /// Driver call that has not been answered yet.
+    pub call: Option<Call>,
+    /// Number of failed attempts in a row to prepare, stop or remove the container.
+    pub attempts: u32,
+    /// Earliest time for the next call.
+    pub retry: Time,
+    /// Reason for stopping a running container because its health check failed; once set, it is never cleared.
+    pub unhealthy: Option<String>,
+    /// Final state and error of a task whose start failed. They are reported once the container has surely ended: until
+    /// then the task may run, and no other one may take its place.
+    pub start_failure: Option<(TaskState, String)>,
+}
+
+/// Advances a task towards `goal`, by one driver report or only by the passing of time. Returns the next driver call,
+/// if any, which then counts as outstanding.
+pub fn step(mut life: Lifecycle, goal: Goal, report: Option<DriverReport>, now: Now) -> (Lifecycle, Option<Call>) {
+    if let Some(report) = report {
+        life.observe(report, goal, now);
+    }
+    let call = life.decide(goal, now);
+    (life, call)
+}
+
+impl Lifecycle {
+    /// Returns the state of a task that was just assigned to the node.
+    pub fn assigned(service: ServiceId, slot: SlotName, now: Now) -> Self {
+        let status = TaskReport {
+            service,
+            slot,
+            state: TaskState::Assigned,
+            since: now.wall,
+            message: "assigned".to_owned(),
+            error: String::new(),
+            container_id: String::new(),
+            pid: 0,
+            exit_code: None,
+            address: None,
+            networks: BTreeMap::new(),
+            keeps_data: false,
+        };
+        Self {
+            status,
+            container: Container::Absent,
+            call: None,
+            attempts: 0,
+            retry: Time(0),
+            unhealthy: None,
+            start_failure: None,
+        }
+    }
+
+    /// Returns the state of a task whose container existed when the daemon started. `should_stop` is true if the
+    /// cluster wants the task to have ended; an exit code that a stop can cause then counts as a normal shutdown.
+    pub fn adopted(found: &FoundContainer, should_stop: bool, now: Now) -> Self {
+        let mut life = Self::assigned(found.service, found.slot, now);
+        life.status.networks.clone_from(&found.networks);
+        match &found.state {
+            FoundState::Created => life.container = Container::Created,
+            FoundState::Running(running) => life.on_started(running.clone(), now),
+            FoundState::Exited { code, error } => {
+                life.container = Container::Running;
+                let stopped = should_stop && matches!(code, 0 | 137 | 143);
+                life.on_exited(*code, error, stopped, now);
+            }
+        }
+        life
+    }
+
+    /// Moves the task forward to `state`. Does nothing if the task has already reached or passed that state.
+    pub fn advance(&mut self, state: TaskState, message: &str, since: WallTime) {
+        if state > self.status.state {
+            self.status.state = state;
+            self.status.message = message.to_owned();
+            self.status.since = since;
+        }
+    }
+
+    /// Ends the task with an error. The message stays, and tells how far the task had come.
+    pub fn fail(&mut self, state: TaskState, error: &str, now: Now) {
+        if !self.status.state.is_terminal() {
+            self.status.state = state;
+            self.status.since = now.wall;
+            self.status.error = ellipsize(error, ERROR_BYTES_MAX);
+        }
+    }
+
+    fn observe(&mut self, report: DriverReport, goal: Goal, now: Now) {
+        match report {
+            DriverReport::Checked => {
+                if self.complete_call(Call::Prepare) {
+                    self.reset_backoff();
+                    self.advance(TaskState::Ready, "checked", now.wall);
+                }
+            }
+            DriverReport::Prepared { container_id } => {
+                if self.complete_call(Call::Prepare) {
+                    self.reset_backoff();
+                    if !self.status.state.is_terminal() {
+                        self.status.error.clear(); // what was missing is available now
+                    }
+                    self.status.container_id = container_id;
+                    self.advance(TaskState::Ready, "prepared", now.wall);
+                }
+            }
+            DriverReport::Pulling { received, total } => {
+                if self.status.state == TaskState::Preparing {
+                    self.status.message =
+                        format!("pulling its image: {} of {}", human_size(received), human_size(total));
+                }
+            }
+            DriverReport::RetryLater { reason } => {
+                if self.complete_call(Call::Prepare) {
+                    self.retry = now.time + backoff::exponential(PREPARE_DELAY_MIN, PREPARE_DELAY_MAX, self.attempts);
+                    self.attempts = self.attempts.saturating_add(1);
+                    if !self.status.state.is_terminal() {
+                        self.status.error = ellipsize(&reason, ERROR_BYTES_MAX);
+                    }
+                }
+            }
+            DriverReport::Started(running) => {
+                if self.complete_call(Call::Start) {
+                    self.on_started(running, now);
+                }
+            }
+            DriverReport::Rejected { error } => self.call_failed(TaskState::Rejected, &error, now),
+            DriverReport::Failed { error } => self.call_failed(TaskState::Failed, &error, now),
+            DriverReport::Exited { code, error } => {
+                self.on_exited(code, &error, matches!(goal, Goal::Stop | Goal::Discard), now);
+            }
+            // Stop routing to the task. The next step depends on the exit code, so wait for that.
+            DriverReport::Lost => self.status.address = None,
+            DriverReport::Health { status, output } => self.on_health(status, &output, now),
+            DriverReport::Stopped => {
+                if self.complete_call(Call::Stop) {
+                    self.on_stopped(Container::Ended, goal, now);
+                }
+            }
+            DriverReport::Removed => {
+                if self.complete_call(Call::Remove) {
+                    self.on_stopped(Container::Absent, goal, now);
+                }
+            }
+        }
+    }
+
+    fn decide(&mut self, goal: Goal, now: Now) -> Option<Call> {
+        if self.call.is_some() {
+            let is_unwanted = matches!(goal, Goal::Stop | Goal::Discard) && self.call == Some(Call::Prepare);
+            if is_unwanted && !self.status.state.is_terminal() {
+                self.advance_to_shutdown(now);
+                return Some(Call::CancelPull);
+            }
+            return None;
+        }
+        let ends = matches!(goal, Goal::Stop | Goal::Discard);
+        let is_preparing = matches!(self.status.state, TaskState::Preparing | TaskState::Ready);
+        if now.time < self.retry && !(ends && is_preparing) {
+            return None;
+        }
+        let call = match goal {
+            Goal::Keep => self.stop_if_unfit(),
+            Goal::Ready | Goal::Run => self.next_start_call(goal, now),
+            Goal::Stop => match self.container {
+                Container::Running | Container::Unknown => Some(self.stop_or_force()),
+                // The container has no output to keep. It is removed here because an earlier daemon may have been
+                // killed while it was starting the container.
+                Container::Created => {
+                    self.advance_to_shutdown(now);
+                    Some(Call::Remove)
+                }
+                Container::Absent | Container::Ended => {
+                    self.advance_to_shutdown(now);
+                    None
+                }
+            },
+            Goal::Discard => match self.container {
+                Container::Running | Container::Unknown => Some(self.stop_or_force()),
+                Container::Created | Container::Ended => {
+                    self.advance_to_shutdown(now);
+                    Some(Call::Remove)
+                }
+                Container::Absent => {
+                    self.advance_to_shutdown(now);
+                    self.advance(TaskState::Remove, "removed", now.wall);
+                    None
+                }
+            },
+        };
+        if call.is_none() {
+            self.attempts = 0; // nothing is left to retry
+            self.retry = Time(0);
+        }
+        self.call = call;
+        call
+    }
+
+    fn next_start_call(&mut self, goal: Goal, now: Now) -> Option<Call> {
+        match self.status.state {
+            TaskState::New | TaskState::Pending | TaskState::Assigned => None, // not admitted
+            TaskState::Accepted => {
+                self.advance(TaskState::Preparing, "preparing", now.wall);
+                self.container = Container::Created;
+                Some(Call::Prepare)
+            }
+            // The container has only been checked so far, not created.
+            TaskState::Ready if goal == Goal::Run && self.status.container_id.is_empty() => Some(Call::Prepare),
+            TaskState::Ready if goal == Goal::Run => {
+                self.advance(TaskState::Starting, "starting", now.wall);
+                Some(Call::Start)
+            }
+            TaskState::Preparing => Some(Call::Prepare), // something was missing at the last attempt
+            TaskState::Ready => None,
+            TaskState::Starting
+            | TaskState::Running
+            | TaskState::Complete
+            | TaskState::Shutdown
+            | TaskState::Failed
+            | TaskState::Rejected
+            | TaskState::Remove
+            | TaskState::Orphaned => self.stop_if_unfit(),
+        }
+    }
+
+    /// Returns the call that stops a container which must not keep running: one that may run although its start failed,
+    /// or one that is unhealthy.
+    fn stop_if_unfit(&self) -> Option<Call> {
+        match self.container {
+            Container::Unknown => Some(self.stop_or_force()),
+            Container::Running if self.unhealthy.is_some() => Some(self.stop_or_force()),
+            Container::Absent | Container::Created | Container::Running | Container::Ended => None,
+        }
+    }
+
+    fn stop_or_force(&self) -> Call {
+        if self.attempts < STOP_ATTEMPTS_MAX { Call::Stop } else { Call::Remove }
+    }
+
+    fn complete_call(&mut self, call: Call) -> bool {
+        let answered = self.call == Some(call);
+        if answered {
+            self.call = None;
+        }
+        answered
+    }
+
+    fn call_failed(&mut self, state: TaskState, error: &str, now: Now) {
+        match self.call.take() {
+            None => {}
+            Some(Call::Prepare) => self.fail(state, error, now),
+            Some(Call::Start) => {
+                self.container = Container::Unknown;
+                self.start_failure = Some((state, error.to_owned()));
+            }
+            Some(Call::Stop) => self.retry_later("stop", error, now),
+            Some(Call::Remove) => self.retry_later("remove", error, now),
+            Some(Call::CancelPull) => {}
+        }
+    }
+
+    fn retry_later(&mut self, what: &str, error: &str, now: Now) {
+        self.retry = now.time + backoff::exponential(RETRY_DELAY_MIN, RETRY_DELAY_MAX, self.attempts);
+        self.attempts = self.attempts.saturating_add(1);
+        if !self.status.state.is_terminal() {
+            self.status.error = ellipsize(&format!("failed to {what} its container: {error}"), ERROR_BYTES_MAX);
+        }
+    }
+
+    fn reset_backoff(&mut self) {
+        if self.attempts > 0 && !self.status.state.is_terminal() {
+            self.status.error.clear();
+        }
+        self.attempts = 0;
+        self.retry = Time(0);
+    }
+
+    fn on_started(&mut self, running: Running, now: Now) {
+        self.container = Container::Running;
+        self.status.container_id = running.container_id;
+        self.status.pid = running.pid;
+        self.status.address = running.address;
+        self.status.keeps_data = running.keeps_data;
+        match running.health {
+            None | Some(HealthStatus::Healthy) => self.advance(TaskState::Running, "started", running.started),
+            Some(HealthStatus::Starting) => self.advance(TaskState::Starting, "starting", running.started),
+            Some(HealthStatus::Unhealthy) => {
+                self.advance(TaskState::Starting, "starting", running.started);
+                self.on_health(HealthStatus::Unhealthy, "", now);
+            }
+        }
+    }
+
+    /// Processes the result of a health check. A task is still starting until its container is healthy for the first
+    /// time.
+    fn on_health(&mut self, status: HealthStatus, output: &str, now: Now) {
+        if self.container != Container::Running || self.unhealthy.is_some() {
+            return;
+        }
+        match status {
+            HealthStatus::Starting => {}
+            HealthStatus::Healthy => self.advance(TaskState::Running, "started", now.wall),
+            HealthStatus::Unhealthy => {
+                let words: Vec<&str> = output.split_whitespace().collect();
+                let output = ellipsize(&words.join(" "), CHECK_OUTPUT_BYTES_MAX);
+                let colon = if output.is_empty() { "" } else { ": " };
+                self.unhealthy = Some(format!("{UNHEALTHY}{colon}{output}"));
+                self.status.address = None; // clients are not sent there any more
+            }
+        }
+    }
+
+    /// Records that a call to stop or remove the container has succeeded, so nothing of it runs any more.
+    fn on_stopped(&mut self, container: Container, goal: Goal, now: Now) {
+        self.reset_backoff();
+        self.container = container;
+        self.status.pid = 0;
+        self.status.address = None;
+        if let Some((state, error)) = self.start_failure.take() {
+            return self.fail(state, &error, now);
+        }
+        match self.unhealthy.clone() {
+            Some(why) if !matches!(goal, Goal::Stop | Goal::Discard) => {
+                self.fail(TaskState::Failed, &format!("task: {why}"), now);
+            }
+            Some(_) | None => self.advance_to_shutdown(now),
+        }
+    }
+
+    fn on_exited(&mut self, code: i32, error: &str, stopped: bool, now: Now) {
+        match self.container {
+            Container::Absent | Container::Created | Container::Ended => return,
+            Container::Running | Container::Unknown => self.container = Container::Ended,
+        }
+        self.status.pid = 0;
+        self.status.address = None;
+        self.status.exit_code = Some(code);
+        if let Some((state, error)) = self.start_failure.take() {
+            self.fail(state, &error, now);
+        } else if stopped {
+            self.advance_to_shutdown(now);
+        } else if let Some(why) = self.unhealthy.clone() {
+            // An unhealthy task has failed even if it exits with code 0 when it is stopped.
+            let code = if code == 0 { String::new() } else { format!("non-zero exit ({code}): ") };
+            self.fail(TaskState::Failed, &format!("task: {code}{why}"), now);
+        } else if code == 0 && error.is_empty() {
+            self.advance(TaskState::Complete, "finished", now.wall);
+        } else {
+            let colon = if error.is_empty() { "" } else { ": " };
+            self.fail(TaskState::Failed, &format!("task: non-zero exit ({code}){colon}{error}"), now);
+        }
+    }
+
+    /// Moves a task to shutdown, unless it has already ended in another way.
+    fn advance_to_shutdown(&mut self, now: Now) {
+        if !self.status.state.is_terminal() {
+            self.status.error.clear();
+            self.advance(TaskState::Shutdown, "shutdown", now.wall);
+        }
+    }
+}
+
+/// Returns `text`, or if it is longer than `bytes_max` bytes, its beginning followed by an ellipsis.
+pub fn ellipsize(text: &str, bytes_max: usize) -> String {
+    if text.len() <= bytes_max {
+        return text.to_owned();
+    }
+    let mut end = bytes_max;
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    format!("{}…", &text[..end])
+}
+
+#[cfg(test)]
+mod tests;

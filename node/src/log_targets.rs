@@ -1,12 +1,14 @@
-//! Log filters as people write them: with other programs' words for levels, and with the names that modules had when
-//! the daemon was one package.
+//! Translates a log filter that uses other programs' words for levels, or the module paths of an earlier release.
 
-/// Modules by their former names, with their present ones. The first one that fits counts.
-const MOVED: [(&str, &[&str]); 9] = [
-    ("shoal_node::driver::embedded", &["shoal_containers::embedded"]),
+/// Modules that log and have moved since 0.2.0. Each line has the path in that release, and the current one.
+const MOVED_SINCE_0_2: &str = include_str!("log_targets/moved.txt");
+
+/// Modules of 0.1, when the daemon was one package, with their paths in 0.2.0. The first match counts.
+const MOVED_SINCE_0_1: [(&str, &[&str]); 9] = [
+    ("shoal_node::driver::embedded", &["shoal_containers::engine"]),
     ("shoal_node::driver::docker", &["shoal_containers::docker"]),
-    ("shoal_node::driver", &["shoal_containers::driver", "shoal_containers::docker", "shoal_containers::embedded"]),
-    ("shoal_node::supervisor", &["shoal_containers::embedded::supervisor"]),
+    ("shoal_node::driver", &["shoal_containers::driver", "shoal_containers::docker", "shoal_containers::engine"]),
+    ("shoal_node::supervisor", &["shoal_containers::engine::supervisor"]),
     ("shoal_node::moves", &["shoal_containers::moves"]),
     ("shoal_node::overlay", &["shoal_network::overlay"]),
     ("shoal_node::identity", &["shoal_identity"]),
@@ -14,20 +16,48 @@ const MOVED: [(&str, &[&str]); 9] = [
     ("shoal_node", &["shoal_node", "shoal_api", "shoal_containers", "shoal_identity", "shoal_network"]),
 ];
 
-/// Returns a filter in which the former names of modules are replaced by the present ones. The daemon's name stands for
-/// all its packages.
-pub fn present(filter: &str) -> String {
-    filter.split(',').map(present_directive).collect::<Vec<_>>().join(",")
+/// Returns a filter that selects the same messages as `filter` did in the release that it was written for. The daemon's
+/// name stands for all its packages.
+pub fn translate(filter: &str) -> String {
+    follow_moves(&from_0_1(filter), MOVED_SINCE_0_2)
+}
+
+/// Adds a directive for each moved module that the filter selects by its former path.
+fn follow_moves(filter: &str, moves: &str) -> String {
+    let directives: Vec<(&str, &str)> = filter.split(',').map(split_target).collect();
+    let mut translated = vec![filter.to_owned()];
+    for (former, current) in moves.lines().filter_map(|line| line.split_once(' ')) {
+        let names_current = |(target, _): &(&str, &str)| current.starts_with(target) && !former.starts_with(target);
+        // As in `EnvFilter`, a target is a prefix, and the longest one counts.
+        let matching = directives.iter().filter(|(target, _)| former.starts_with(target));
+        if let Some((target, rest)) = matching.max_by_key(|(target, _)| target.len())
+            && !current.starts_with(target)
+            && !directives.iter().any(names_current)
+        {
+            translated.push(format!("{current}{rest}"));
+        }
+    }
+    translated.join(",")
+}
+
+fn from_0_1(filter: &str) -> String {
+    filter.split(',').map(normalize).collect::<Vec<_>>().join(",")
+}
+
+/// Splits a directive into its target and the rest.
+fn split_target(directive: &str) -> (&str, &str) {
+    let (target, rest) = directive.split_at(directive.find(['=', '[']).unwrap_or(directive.len()));
+    (target.trim(), rest)
 }
 
 /// Returns a word of a filter that is no level, and hardly a module. Alone, it would turn the log off.
 pub fn unknown_word(filter: &str) -> Option<&str> {
-    let is_level = |word: &str| present_directive(word).parse::<tracing::level_filters::LevelFilter>().is_ok();
+    let is_level = |word: &str| normalize(word).parse::<tracing::level_filters::LevelFilter>().is_ok();
     let is_module = |word: &str| word.contains([':', '=', '[', '_']);
     filter.split(',').map(str::trim).find(|word| !word.is_empty() && !is_level(word) && !is_module(word))
 }
 
-fn present_directive(directive: &str) -> String {
+fn normalize(directive: &str) -> String {
     let directive = directive.trim();
     match directive.to_ascii_lowercase().as_str() {
         "warning" => return "warn".to_owned(),
@@ -35,10 +65,8 @@ fn present_directive(directive: &str) -> String {
         "fatal" | "panic" => return "error".to_owned(),
         _ => {}
     }
-    let name_end = directive.find(['=', '[']).unwrap_or(directive.len());
-    let (name, rest) = directive.split_at(name_end);
-    let name = name.trim();
-    for (former, present) in MOVED {
+    let (name, rest) = split_target(directive);
+    for (former, present) in MOVED_SINCE_0_1 {
         match name.strip_prefix(former) {
             Some("") => return present.iter().map(|name| format!("{name}{rest}")).collect::<Vec<_>>().join(","),
             Some(inner) if inner.starts_with("::") => return format!("{}{inner}{rest}", present[0]),
@@ -63,7 +91,32 @@ mod tests {
         ] {
             assert_eq!(unknown_word(filter), want, "{filter}");
         }
-        assert_eq!(present("WARNING, a=debug"), "warn,a=debug");
+        assert_eq!(translate("WARNING, a=debug"), "warn,a=debug");
+    }
+
+    #[test]
+    fn a_directive_follows_a_module_that_has_moved() {
+        let moves = "a::engine::pull b::pull\na::engine::logs a::embedded::logs";
+        for (filter, added) in [
+            ("", ""),
+            ("info", ""),
+            ("a=debug", ",b::pull=debug"),
+            ("a::engine::pull=off,a::engine=trace", ",b::pull=off,a::embedded::logs=trace"),
+            ("a=info,b=debug", ""),
+        ] {
+            assert_eq!(follow_moves(filter, moves), format!("{filter}{added}"));
+        }
+        assert!(translate("shoal_node::driver::embedded::pull=trace").contains(",shoal_images::pull"));
+    }
+
+    #[test]
+    fn moved_modules_are_where_the_table_says() {
+        for (_, current) in MOVED_SINCE_0_2.lines().map(|line| line.split_once(' ').unwrap()) {
+            let (package, module) = current.split_once("::").unwrap_or((current, "lib"));
+            let folder = package.replace("shoal_node", ".").replace("shoal_", "");
+            let file = format!("{}/{folder}/src/{}.rs", env!("CARGO_MANIFEST_DIR"), module.replace("::", "/"));
+            assert!(std::fs::exists(file).unwrap(), "{current} has moved again: update moved.txt");
+        }
     }
 
     #[test]
@@ -72,7 +125,7 @@ mod tests {
             ("info", "info"),
             ("info,shoal_node::transport=debug", "info,shoal_node::transport=debug"),
             ("info,shoal_node::api=debug,warn", "info,shoal_api=debug,warn"),
-            ("shoal_node::driver::embedded::pull=trace", "shoal_containers::embedded::pull=trace"),
+            ("shoal_node::driver::embedded::pull=trace", "shoal_containers::engine::pull=trace"),
             ("shoal_node::driver::measured=debug", "shoal_containers::driver::measured=debug"),
             (
                 "shoal_node=debug",
@@ -80,7 +133,7 @@ mod tests {
             ),
             ("shoal_nodes=debug,shoal_control=trace", "shoal_nodes=debug,shoal_control=trace"),
         ] {
-            assert_eq!(present(filter), want, "{filter}");
+            assert_eq!(from_0_1(filter), want, "{filter}");
         }
     }
 }

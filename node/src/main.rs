@@ -181,7 +181,7 @@ fn run(Loaded { config, unknown, .. }: Loaded) -> ExitCode {
 
 /// Returns the log filter that `--log-level` describes.
 fn log_filter(config: &Config) -> anyhow::Result<EnvFilter> {
-    let mut directives = log_targets::present(&config.log_level);
+    let mut directives = log_targets::translate(&config.log_level);
     if let Some(word) = log_targets::unknown_word(&config.log_level) {
         eprintln!("shoald: --log-level: '{word}' is not error, warn, info, debug or trace, and is taken for a module");
         directives.insert_str(0, "info,");

@@ -246,8 +246,8 @@ pub(crate) fn key_of(registry: &str) -> &str {
     if registry == HUB { HUB_KEY } else { registry }
 }
 
-/// Returns the credentials for a registry in the text of [`AUTH_CONFIG_VARIABLE`]. If it cannot be read, stored credentials are
-/// used after a warning, as Docker's client does.
+/// Returns the credentials for a registry in the text of [`AUTH_CONFIG_VARIABLE`]. If it cannot be read, stored
+/// credentials are used after a warning, as Docker's client does.
 fn from_variable(text: &str, registry: &str) -> Option<RegistryAuth> {
     if text.is_empty() {
         return None;

@@ -40,7 +40,8 @@ pub(crate) fn api_timestamp(text: &str) -> Result<String, String> {
     Ok(format!("{}.{:09}", nanos / SECOND_NANOS, nanos % SECOND_NANOS))
 }
 
-/// Parses the value of `--since` as [`api_timestamp`] does. As with Docker, `0` is the first moment, and not no time back.
+/// Parses the value of `--since` as [`api_timestamp`] does. As with Docker, `0` is the first moment, and not no time
+/// back.
 pub(crate) fn api_since(text: &str) -> Result<String, String> {
     api_timestamp(if text == "0" { "1970-01-01T00:00:00Z" } else { text })
 }

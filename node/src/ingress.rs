@@ -1,10 +1,10 @@
 //! The ingress (Docker's routing mesh): listens on published ports and proxies TCP and UDP to healthy tasks on any
 //! node.
 //!
-//! Pure modules make the decisions: [`shoal_control::load_balancer`] chooses the backend, [`shoal_control::connections`]
-//! chooses the connection to end when there are too many, and [`shoal_control::flows`] ends flows of datagrams. This
-//! module opens sockets, relays bytes and reports ports that it could not open. Its owner computes the route table and
-//! carries the tunnels to other nodes.
+//! Pure modules make the decisions: [`shoal_control::load_balancer`] chooses the backend,
+//! [`shoal_control::connections`] chooses the connection to end when there are too many, and [`shoal_control::flows`]
+//! ends flows of datagrams. This module opens sockets, relays bytes and reports ports that it could not open. Its owner
+//! computes the route table and carries the tunnels to other nodes.
 
 use std::collections::BTreeMap;
 use std::fmt;

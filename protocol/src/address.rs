@@ -62,8 +62,8 @@ impl Share {
 pub struct Shares {
     /// The shares of each node, from which it gives addresses to its containers.
     pub nodes: BTreeMap<NodeId, Vec<Share>>,
-    /// The virtual address (VIP) of each service, which balances over its tasks. Includes up to [`QUARANTINED_MAX`] removed
-    /// services whose addresses are still quarantined.
+    /// The virtual address (VIP) of each service, which balances over its tasks. Includes up to [`QUARANTINED_MAX`]
+    /// removed services whose addresses are still quarantined.
     pub services: BTreeMap<ServiceId, Ipv4Addr>,
 }
 

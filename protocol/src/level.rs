@@ -24,8 +24,8 @@ impl Level {
     /// [`crate::TaskState::Ready`]).
     pub const PREPARED_SUCCESSORS: Level = Level(3);
 
-    /// From this level on, managers grant nodes extra addresses for the quarantine ([`crate::address::QUARANTINED_MAX`]),
-    /// and nodes report the address ranges that their machines use.
+    /// From this level on, managers grant nodes extra addresses for the quarantine
+    /// ([`crate::address::QUARANTINED_MAX`]), and nodes report the address ranges that their machines use.
     pub const NETWORKS: Level = Level(3);
 
     /// From this level on, managers report since when they have had a quorum

@@ -74,8 +74,8 @@ pub(crate) async fn snapshots(client: &Client, interval: Duration, updates: &Sen
     }
 }
 
-/// Reads the resource usage of tasks every `interval` until the receiver is closed. Separate from [`snapshots`], which does
-/// not have to wait for other nodes.
+/// Reads the resource usage of tasks every `interval` until the receiver is closed. Separate from [`snapshots`], which
+/// does not have to wait for other nodes.
 pub(crate) async fn usages(client: &Client, interval: Duration, updates: &Sender<Update>) {
     let mut usages = Usages::default();
     loop {

@@ -45,8 +45,8 @@ use voter::{GrantState, Vote};
 /// Duration of a voter's grant.
 pub const GRANT_DURATION: Duration = Duration::from_secs(3);
 
-/// Time for which a holder relies on a grant, counted from before it asked for it. It is 2% shorter than [`GRANT_DURATION`]: 1%
-/// because the rates of two clocks may differ by that much, and 1% as a margin.
+/// Time for which a holder relies on a grant, counted from before it asked for it. It is 2% shorter than
+/// [`GRANT_DURATION`]: 1% because the rates of two clocks may differ by that much, and 1% as a margin.
 pub const HOLD_DURATION: Duration = Duration::from_millis(2940);
 
 /// Interval at which a node renews the leases that it holds and contacts every voter.

@@ -2,8 +2,8 @@
 //! plans the slots to write.
 //!
 //! The planner is level-triggered: it recomputes everything from the snapshot, and a plan that was applied leaves
-//! nothing to do. A new holder starts with an empty [`Observations`], so delays count from its own observations and it never
-//! restarts many tasks at once. Differences from Swarm:
+//! nothing to do. A new holder starts with an empty [`Observations`], so delays count from its own observations and it
+//! never restarts many tasks at once. Differences from Swarm:
 //!
 //! - Tasks of a failed or drained node are replaced at once, without the restart delay.
 //! - A task whose node failed stays wanted until its replacement has a node, so it is adopted if its node returns

@@ -1,8 +1,8 @@
 //! Runs the tasks of one node: turns what the cluster wants and what the driver reports into driver calls and status.
 //!
-//! [`Agent`] manages all tasks of a node. [`lifecycle`] is the state machine of a single task, [`admission`] decides whether
-//! the node has room for it, [`plan`] resolves what the driver needs, and [`health`] evaluates health checks. Which
-//! task runs on which node is decided elsewhere and arrives as [`Assignment`].
+//! [`Agent`] manages all tasks of a node. [`lifecycle`] is the state machine of a single task, [`admission`] decides
+//! whether the node has room for it, [`plan`] resolves what the driver needs, and [`health`] evaluates health checks.
+//! Which task runs on which node is decided elsewhere and arrives as [`Assignment`].
 //!
 //! A node prepares a task only once it has the version of the service that the task was created for, since names and
 //! volumes may depend on it.

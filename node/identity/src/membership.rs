@@ -81,7 +81,8 @@ impl Membership {
         Ok(self.root()?.verify(&self.certificate, public_key)?)
     }
 
-    /// Encodes the membership. A manager's contains the managers' key, so on disk it has the form of [`super::KeysAtRest`].
+    /// Encodes the membership. A manager's contains the managers' key, so on disk it has the form of
+    /// [`super::KeysAtRest`].
     pub fn to_bytes(&self) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
         codec::encode(self).map(Zeroizing::new).map_err(|source| IdentityError::BadMembership { source })
     }

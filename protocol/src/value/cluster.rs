@@ -49,8 +49,8 @@ pub struct ClusterObject {
     /// The root's private key, the join secrets and the unlock key, encrypted with the managers' key.
     #[serde(with = "serde_bytes")]
     pub sealed: Vec<u8>,
-    /// JSON of the other settings, as a [`ClusterSpec`]; empty while they are those of [`ClusterSpec::swarm_default`]. All
-    /// but [`ClusterSpec::on_node_loss`] are only kept to be shown.
+    /// JSON of the other settings, as a [`ClusterSpec`]; empty while they are those of [`ClusterSpec::swarm_default`].
+    /// All but [`ClusterSpec::on_node_loss`] are only kept to be shown.
     pub shown: String,
 }
 

@@ -1,7 +1,7 @@
 //! Standalone containers of the embedded driver: see [`crate::driver::container_manager`].
 //!
-//! Each is a [`Bundle`] with a [`StandaloneRecord`], in the directory of all containers. They stay when the node leaves its
-//! cluster, and can start again in the next one. The driver does not list them to the agent.
+//! Each is a [`Bundle`] with a [`StandaloneRecord`], in the directory of all containers. They stay when the node leaves
+//! its cluster, and can start again in the next one. The driver does not list them to the agent.
 //!
 //! [`state_machine`] decides about the life of each container, and [`actions`] carries that out. Events come from
 //! users ([`commands`]) and from the container's [`watcher`]; the container's lock serializes them. A container has

@@ -232,7 +232,8 @@ pub enum Action {
     Overlay(Box<crate::overlay::Plan>),
     /// Prepare the engine's part of these networks, because standalone containers run in them.
     OpenNetworks(Vec<Attachment>),
-    /// Begin the lineage that [`super::Control::supersede_strays`] returns, as for a recovery. Repeated until that is done.
+    /// Begin the lineage that [`super::Control::supersede_strays`] returns, as for a recovery. Repeated until that is
+    /// done.
     BeginLineage,
     /// This node was removed from the cluster: stop its tasks and forget the membership.
     Removed,

@@ -144,8 +144,8 @@ impl GrantState {
 }
 
 /// Returns the time until which a lease certainly belongs to its holder, or `None` if fewer than `majority` voters
-/// granted it. A voter's grant lasts for at least [`GRANT_DURATION`] after the voter was asked. So no other node can get a
-/// majority while a majority was asked within the last [`HOLD_DURATION`].
+/// granted it. A voter's grant lasts for at least [`GRANT_DURATION`] after the voter was asked. So no other node can
+/// get a majority while a majority was asked within the last [`HOLD_DURATION`].
 pub(super) fn valid_until(asked: &BTreeMap<NodeId, Time>, majority: usize) -> Option<Time> {
     let mut times: Vec<Time> = asked.values().copied().collect();
     times.sort_unstable_by(|a, b| b.cmp(a));

@@ -29,8 +29,8 @@ pub struct Quarantine {
 }
 
 impl Quarantine {
-    /// Quarantines the addresses that were released since the last [`Quarantine::record`], and frees those whose time is
-    /// over. Networks for which `has_capacity` returns false have no quarantine.
+    /// Quarantines the addresses that were released since the last [`Quarantine::record`], and frees those whose time
+    /// is over. Networks for which `has_capacity` returns false have no quarantine.
     pub fn update(&mut self, assigned: &AssignedAddresses, has_capacity: impl Fn(ObjectId) -> bool, now: Time) {
         for (network, owners) in std::mem::take(&mut self.last) {
             let quarantined = self.quarantined.entry(network).or_default();

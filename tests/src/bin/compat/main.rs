@@ -1,8 +1,8 @@
 //! `scripts/compat`: runs Docker's own clients with a real Docker Swarm and with shoal, and compares their output.
 //!
 //! The same scripts (`tests/compat/*.steps`) run on two Docker Engines in Swarm mode and on two nodes of shoal, with
-//! either driver. Their output is normalised before it is compared; [`normalize`] has the rules. The run fails if there is
-//! a difference that `tests/compat/differences.txt` does not list, or if a run of all scripts misses a listed one.
+//! either driver. Their output is normalised before it is compared; [`normalize`] has the rules. The run fails if there
+//! is a difference that `tests/compat/differences.txt` does not list, or if a run of all scripts misses a listed one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,8 +1,8 @@
 //! The console socket, at which the daemon attaches clients to the streams of a running container.
 //!
-//! The daemon connects to the socket in the container's directory and sends [`AttachOptions`]. It gets an [`AttachReply`] with
-//! file descriptors: the container's stdin itself, pipes with copies of its output, and its terminal. So the supervisor
-//! relays no input, and a daemon that exits leaves only closed pipes behind.
+//! The daemon connects to the socket in the container's directory and sends [`AttachOptions`]. It gets an
+//! [`AttachReply`] with file descriptors: the container's stdin itself, pipes with copies of its output, and its
+//! terminal. So the supervisor relays no input, and a daemon that exits leaves only closed pipes behind.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

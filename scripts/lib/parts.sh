@@ -38,7 +38,7 @@ SEARCHES='test(/each_rule_is_needed|without_a_restarted_voters_wait/)'
 PURE='package(/^shoal-(protocol|control|identity|sim)$/)'
 # Tests that take several seconds each. They are not ignored, so plain Cargo runs them, but 'scripts/test quick' does not.
 SLOW='(package(shoal-sim) & test(/^(clocks|recovery|stars|storms|updates|writes)::/))
-  | test(/::(model|laws|forgetful|hostile|throughput)::|^moves::tests::|^tests::clocks::/)
+  | test(/::(model|laws|faulty_disk|hostile|throughput)::|^moves::tests::|^tests::clock_skew::/)
   | test(/whatever_goes_wrong|addresses_spread_to_all_nodes|a_silent_peer_is_down/)'
 DATABASES=(databases postgresql-15 postgresql-client-15 redis-server redis-tools)
 OLDER_RELEASE=147022e
@@ -153,7 +153,7 @@ run_networks() {
 }
 
 part databases 10 'real clusters: volumes that move, and PostgreSQL while machines fail' \
-  node/containers/src/{moves,engine/volumes} node/control/src/orchestrator tests/src/database tests/stacks/database
+  node/containers/src/{moves,embedded/volumes,embedded/storage/volumes} node/control/src/orchestrator tests/src/database tests/stacks/database
 claims_modules database volumes
 run_databases() {
   build_image "${DATABASES[@]}"
@@ -168,7 +168,7 @@ run_images() {
   run_cluster
 }
 
-part page 2 'the web page in a browser' node/api/src/page tests/src/browser
+part page 2 'the web page in a browser' node/api/src/shoal/page tests/src/browser
 claims_modules page
 run_page() {
   need chromedriver chromium-driver
@@ -291,7 +291,7 @@ run_stacks() {
 
 # Emulated machines with their own kernel, systemd, control groups v2 and AppArmor.
 
-MACHINE=(docs/shoal{d,-containers}.service scripts/{deb,package,vm} node/containers/src/embedded/{cgroup,confinement})
+MACHINE=(docs/shoal{d,-containers}.service scripts/{deb,package,vm} node/containers/src/embedded/{cgroup,prepare/confinement})
 
 part machine 10 'the life of the package on Debian 12' "${MACHINE[@]}" tests/machine/life
 run_machine() {

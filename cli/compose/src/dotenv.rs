@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::content;
 use crate::error::Fault;
 use crate::interpolate::Variables;
+use crate::reader;
 
 /// Reads variables. Values may have quotes and may use variables of the user, or those before them; a comment begins
 /// with ` #`.
 pub(crate) fn read(content: &[u8], own: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, Fault> {
-    let text = content::decode(content)?.replace("\r\n", "\n");
+    let text = reader::decode(content)?.replace("\r\n", "\n");
     let mut variables = BTreeMap::new();
     let mut rest = text.as_str();
     let mut line = 1;

@@ -14,27 +14,27 @@ use std::io::{self, ErrorKind};
 
 use crate::error::Stop;
 
-mod content;
 mod convert;
 mod dotenv;
-mod envfile;
+mod env_file;
 mod error;
 mod interpolate;
 mod load;
 mod locate;
 mod merge;
+mod normalize;
 mod order;
 mod output;
 mod paths;
-mod refer;
+mod project;
+mod reader;
 mod schema;
-mod shape;
 mod yaml;
 
-pub use content::FILE_BYTES_MAX;
 pub use convert::{Stack, StackService};
 pub use error::{ComposeError, Fault};
 pub use order::{Condition, Dependency};
+pub use reader::FILE_BYTES_MAX;
 
 /// The label of everything that belongs to a stack. Source: docker/cli, `convert.LabelNamespace`.
 pub const NAMESPACE_LABEL: &str = shoal_protocol::spec::LABEL_STACK;
@@ -105,12 +105,12 @@ pub enum Step<T> {
 
 /// Returns the merged files as one document, as `docker stack config` prints them.
 pub fn config(request: &Request<'_>) -> Result<Step<String>, ComposeError> {
-    step(load::load(request).map(|loaded| (output::print(&loaded.tree), Vec::new())))
+    step(project::load(request).map(|loaded| (output::print(&loaded.tree), Vec::new())))
 }
 
 /// Returns the objects of the stack that the files describe.
 pub fn stack(request: &Request<'_>, name: &str) -> Result<Step<Stack>, ComposeError> {
-    step(load::load(request).and_then(|loaded| {
+    step(project::load(request).and_then(|loaded| {
         let request = Request { environment: &loaded.environment, ..*request };
         let stack = convert::convert(&request, &loaded.tree, name)?;
         Ok((stack, loaded.notes.into_warnings()))

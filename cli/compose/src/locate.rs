@@ -2,7 +2,7 @@
 
 use crate::error::{ComposeError, Fault};
 use crate::yaml::{Node, Value};
-use crate::{Request, content, yaml};
+use crate::{Request, reader, yaml};
 
 /// Adds the file and line of the value that an error is about, or of what is nearest to it. The last file that has it
 /// counts.
@@ -12,7 +12,7 @@ pub(crate) fn locate(request: &Request<'_>, error: ComposeError) -> ComposeError
     }
     let mut best = (1, "", 0);
     for source in request.sources.iter().rev() {
-        let document = content::decode(&source.content).and_then(|text| yaml::read(&text));
+        let document = reader::decode(&source.content).and_then(|text| yaml::read(&text));
         let Ok(document) = document else { continue };
         let (depth, line) = find(&document.root, &error.fault.path);
         if depth > best.0 {

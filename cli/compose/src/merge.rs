@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value as Json};
 
+use crate::normalize::is_zero;
 use crate::schema::{FILE, Field, Kind};
-use crate::shape::is_zero;
 
 /// A file in its one form.
 #[derive(Debug, Default)]

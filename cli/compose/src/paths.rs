@@ -1,6 +1,6 @@
 //! Paths on the user's machine, as texts.
 
-use crate::shape::is_path;
+use crate::normalize::is_path;
 
 /// Returns a relative path as seen from a directory, without `.` and `..`. Absolute ones stay as they are.
 pub(crate) fn join(directory: &str, path: &str) -> String {

@@ -63,7 +63,7 @@ fn with_addresses(mut labels: Json, service: &Json) -> Result<Json, Fault> {
         if port["host_ip"].is_null() || text.is_empty() {
             continue;
         }
-        let address = crate::shape::host_ip(&text).map_err(|reason| Fault::new(0, reason))?;
+        let address = crate::normalize::host_ip(&text).map_err(|reason| Fault::new(0, reason))?;
         if address.is_unspecified() {
             continue;
         }

@@ -9,7 +9,7 @@ fn value(text: &str) -> Value {
 }
 
 fn plain(text: &str) -> serde_json::Value {
-    crate::shape::plain(&value(text))
+    crate::normalize::plain(&value(text))
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn tags_say_what_earlier_files_no_longer_say() {
     let text = "a: {b: !reset null, c: !override [1, !override 2]}\nd: !reset {e: 1}\nf: !override {g: 2}\n";
     let document = super::read(text).unwrap();
     assert_eq!(document.cleared, [vec!["a", "b"], vec!["a", "c"], vec!["d"], vec!["f"]]);
-    assert_eq!(crate::shape::plain(&document.root.value), serde_json::json!({"a": {"c": [1, 2]}, "f": {"g": 2}}));
+    assert_eq!(crate::normalize::plain(&document.root.value), serde_json::json!({"a": {"c": [1, 2]}, "f": {"g": 2}}));
 }
 
 #[test]
@@ -137,7 +137,7 @@ mod generated {
         #[test]
         fn written_yaml_is_read_back(text in "[ -~\n\té😀]{0,12}", key in "[a-z0-9. :#-]{1,8}") {
             let written = write(&Written::Map(vec![(key.clone(), Written::Text(text.clone()))]));
-            let read = read(&written).map(|node| crate::shape::plain(&node.value));
+            let read = read(&written).map(|node| crate::normalize::plain(&node.value));
             prop_assert_eq!(read.unwrap(), serde_json::json!({key: text}), "{}", written);
         }
     }

@@ -12,11 +12,11 @@ use crate::error::Fault;
 use crate::schema::{ATTACHMENT, Field, Kind, ULIMIT};
 use crate::yaml::{Node, Value, as_text, whole};
 
-mod short;
+mod short_syntax;
 
-pub(crate) use short::host_ip;
+pub(crate) use short_syntax::host_ip;
 
-pub(crate) use short::is_path;
+pub(crate) use short_syntax::is_path;
 
 /// What is worth telling the user about a file.
 #[derive(Debug, Default)]
@@ -62,7 +62,7 @@ impl Notes {
             Kind::Labels => pairs(node, true, false),
             Kind::Environment => pairs(node, true, true),
             Kind::Options => pairs(node, false, false),
-            Kind::Hosts => short::hosts(node),
+            Kind::Hosts => short_syntax::hosts(node),
             Kind::Ports => self.ports(node),
             Kind::Mounts => self.mounts(node),
             Kind::Files => self.files(node),

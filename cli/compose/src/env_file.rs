@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use serde_json::Value as Json;
 
-use crate::content;
 use crate::error::Fault;
+use crate::reader;
 
 /// An entry of `env_file`.
 #[derive(Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub(crate) fn listed(value: Option<&Json>) -> Result<Vec<EnvFile>, Fault> {
 /// Reads `NAME=VALUE` line by line. Quotes belong to the value. A name alone takes its value from the user's
 /// environment, or is left out. Source: docker/cli, `kvfile`.
 pub(crate) fn read(content: &[u8], own: &BTreeMap<String, String>) -> Result<Vec<(String, String)>, Fault> {
-    let text = content::decode(content)?;
+    let text = reader::decode(content)?;
     let mut variables = Vec::new();
     for (place, line) in text.lines().enumerate() {
         let line = line.trim_start();

@@ -7,42 +7,92 @@ pub enum Dialect {
     Flag,
     /// Stack files: only ASCII white space separates words, and `#` begins a comment. Source: google/shlex.
     Stack,
+    /// Compose files: a word may begin with `#`, `\n` and `\t` are escapes, and backticks and `$(…)` keep a word
+    /// together. A `#` that stands alone or begins a later line is still a comment. Source: mattn/go-shellwords.
+    Compose,
+}
+
+/// The words of a command, and what its author may have expected a shell to handle.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct CommandLine {
+    /// The words, without their quotes.
+    pub words: Vec<String>,
+    /// True if a comment was dropped.
+    pub has_comment: bool,
+    /// The first of `;&|<>` outside of quotes. It is part of a word like any other character.
+    pub operator: Option<char>,
 }
 
 /// Splits a text at white space, except within quotes and after backslashes.
 pub fn split(text: &str, dialect: Dialect) -> Result<Vec<String>, String> {
-    let mut words = Vec::new();
+    parse(text, dialect).map(|line| line.words)
+}
+
+/// Splits a text as [`split`] does, and reports comments and operators.
+pub fn parse(text: &str, dialect: Dialect) -> Result<CommandLine, String> {
+    let is_compose = dialect == Dialect::Compose;
+    let starts_comment = |index: usize| {
+        let stands_alone = text[index + 1..].chars().next().is_none_or(char::is_whitespace);
+        let starts_line = text[..index].trim_end_matches([' ', '\t']).ends_with('\n');
+        dialect == Dialect::Stack || is_compose && (stands_alone || starts_line)
+    };
+    let mut line = CommandLine::default();
     let mut word = None::<String>;
-    let mut quote = None::<char>;
-    let mut chars = text.chars();
-    while let Some(char) = chars.next() {
-        match (quote, char) {
-            (Some(open), _) if open == char => quote = None,
-            (Some('"') | None, '\\') => {
-                let escaped = chars.next().ok_or("the command ends with a backslash")?;
-                word.get_or_insert_default().push(escaped);
+    let mut closing = None::<char>;
+    let mut chars = text.char_indices();
+    while let Some((index, char)) = chars.next() {
+        match (closing, char) {
+            (Some('"'), '"') | (Some('\''), '\'') => closing = None,
+            (_, '\\') if closing != Some('\'') => {
+                let (_, escaped) = chars.next().ok_or("the command ends with a backslash")?;
+                word.get_or_insert_default().push(match escaped {
+                    'n' if is_compose => '\n',
+                    't' if is_compose => '\t',
+                    other => other,
+                });
             }
-            (Some(_), _) => word.get_or_insert_default().push(char),
+            (Some(_), _) => {
+                closing.take_if(|closing| *closing == char);
+                word.get_or_insert_default().push(char);
+            }
             (None, '\'' | '"') => {
-                quote = Some(char);
+                closing = Some(char);
                 word.get_or_insert_default();
             }
-            (None, '#') if dialect == Dialect::Stack && word.is_none() => _ = chars.find(|char| *char == '\n'),
-            (None, ' ' | '\t' | '\r' | '\n') => words.extend(word.take()),
-            (None, _) if dialect == Dialect::Flag && char.is_whitespace() => words.extend(word.take()),
-            (None, _) => word.get_or_insert_default().push(char),
+            (None, '#') if word.is_none() && starts_comment(index) => {
+                line.has_comment = true;
+                chars.find(|(_, char)| *char == '\n');
+            }
+            (None, ' ' | '\t' | '\r' | '\n') => line.words.extend(word.take()),
+            (None, _) if dialect == Dialect::Flag && char.is_whitespace() => line.words.extend(word.take()),
+            (None, _) => {
+                match char {
+                    '`' if is_compose => closing = Some('`'),
+                    '(' if is_compose && text[..index].ends_with('$') => closing = Some(')'),
+                    ';' | '&' | '|' | '<' | '>' => line.operator = line.operator.or(Some(char)),
+                    _ => {}
+                }
+                word.get_or_insert_default().push(char);
+            }
         }
     }
-    if quote.is_some() {
+    if closing.is_some() {
         return Err("a quote of the command is not closed".to_owned());
     }
-    words.extend(word);
-    Ok(words)
+    line.words.extend(word);
+    Ok(line)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn compose_keeps_more_together_than_docker_stack() {
+        let text = r"a\nb `c d` $(e f) #g h";
+        assert_eq!(split(text, Dialect::Compose).unwrap(), ["a\nb", "`c d`", "$(e f)", "#g", "h"]);
+        assert_eq!(split(text, Dialect::Stack).unwrap(), ["anb", "`c", "d`", "$(e", "f)"]);
+    }
 
     #[test]
     fn words_are_split_as_a_shell_does() {

@@ -1,178 +1,131 @@
-//! Turns the merged files into the objects of a stack, as Docker's client does: names and labels are what either client
-//! finds again.
+//! Converts a project into the objects of a stack, with the names and labels of `docker stack`.
 //!
-//! Services are built as the JSON that Docker's client sends and then read as the daemon reads it. So a spec is the
+//! Services are built as the JSON that Docker's client sends, and then parsed as the daemon parses it. So a spec is the
 //! same whichever client sent it, and what the daemon would refuse is refused before anything is created. Source:
 //! docker/cli, `compose/convert`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value as Json, json};
-use shoal_protocol::Kind as ObjectKind;
-use shoal_protocol::docker_api::FileBody;
-use shoal_protocol::json::read_value;
-use shoal_protocol::object::check_data;
-use shoal_protocol::object::network::NetworkRequest;
-use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::Kind;
+use shoal_protocol::units::Nanos;
 
-use crate::error::{Fault, Stop};
-use crate::order::{self, Dependency};
-use crate::{IMAGE_LABEL, NAMESPACE_LABEL, Request};
+use crate::error::Fault;
+use crate::project::Project;
+use crate::reader::Reader;
+use crate::stack::{Inactive, NAMESPACE_LABEL, Stack};
+use crate::tree::{entries, strings, text};
 
+mod build;
+mod container;
+mod depends_on;
 mod mounts;
+mod networks;
+mod ports;
+mod secrets;
 mod service;
+mod unsupported;
 
-/// The objects of a stack, with everything that can be said without the cluster.
-#[derive(Debug, Default)]
-pub struct Stack {
-    /// Networks that services use, in the order of their names.
-    pub networks: Vec<NetworkRequest>,
-    /// Names of networks that have to exist already.
-    pub external_networks: Vec<String>,
-    /// Secrets with their data.
-    pub secrets: Vec<FileBody>,
-    /// Configs with their data.
-    pub configs: Vec<FileBody>,
-    /// Services in the order in which they are deployed.
-    pub services: Vec<StackService>,
+/// What the conversion of one object needs to know about the project.
+struct Context<'a> {
+    reader: &'a Reader<'a>,
+    project: &'a Project,
+    /// The project's tree.
+    tree: &'a Json,
+    /// The services whose completion another one waits for.
+    one_shots: BTreeSet<&'a str>,
+    /// The names that `links` give a service, by the keys of the service and the network.
+    link_aliases: BTreeMap<(&'a str, &'a str), BTreeSet<&'a str>>,
+    /// True if the files were written for Swarm, where a service restarts unless it says otherwise.
+    is_for_swarm: bool,
 }
 
-/// A service of a stack.
-#[derive(Debug, Default, PartialEq)]
-pub struct StackService {
-    /// Its spec. References to secrets and configs have names and no identifiers that count.
-    pub spec: ServiceSpec,
-    /// What has to be so before the service is created or updated.
-    pub after: Vec<Dependency>,
+pub(crate) fn convert(reader: &Reader<'_>, project: &Project) -> Result<Stack, Fault> {
+    if project.name.is_empty() {
+        return Err(Fault::new("failed to name the stack after its directory; give it a name"));
+    }
+    let tree = &project.tree;
+    let any_has = |key: &str| entries(&tree["services"]).any(|(_, service)| !service[key].is_null());
+    let context = Context {
+        reader,
+        project,
+        tree,
+        one_shots: depends_on::one_shots(project),
+        link_aliases: networks::link_aliases(reader, tree)?,
+        is_for_swarm: (text(&tree["version"]).starts_with('3') || any_has("deploy")) && !any_has("restart"),
+    };
+    let mut services = Vec::new();
+    let mut keys = BTreeMap::new();
+    for key in depends_on::sorted(tree)? {
+        let service = service::convert(&context, key).map_err(|fault| fault.in_service(key))?;
+        if let Some(other) = keys.insert(service.spec.name.clone(), key) {
+            return Err(same_name(other, &service.spec.name).in_service(key));
+        }
+        services.push(service);
+    }
+    let (networks, external_networks) = networks::convert(&context)?;
+    Ok(Stack {
+        name: project.name.clone(),
+        directory: project.directory.clone(),
+        networks,
+        external_networks,
+        secrets: secrets::convert(&context, Kind::Secret)?,
+        configs: secrets::convert(&context, Kind::Config)?,
+        services,
+        inactive: inactive(&context),
+    })
 }
 
-/// A stack's name, which precedes the names of its objects.
-pub(crate) struct Namespace<'a>(pub(crate) &'a str);
+fn inactive(context: &Context<'_>) -> Inactive {
+    let services = &context.project.inactive;
+    let used =
+        |section| secrets::used_by(services, section).into_iter().map(|key| context.name(section, key)).collect();
+    Inactive {
+        services: entries(services).map(|(key, _)| context.name("services", key)).collect(),
+        networks: networks::used_by(services).into_iter().map(|key| context.name("networks", key)).collect(),
+        secrets: used("secrets"),
+        configs: used("configs"),
+    }
+}
 
-impl Namespace<'_> {
-    pub(crate) fn scope(&self, name: &str) -> String {
-        format!("{}_{name}", self.0)
+impl Context<'_> {
+    /// Returns the name of an object in the cluster: its own, or its key after the stack's name.
+    fn name(&self, section: &str, key: &str) -> String {
+        let name = self.tree[section][key]["name"].as_str();
+        let name = name.map_or_else(|| format!("{}_{key}", self.project.name), str::to_owned);
+        // Compose allows dots, but in a cluster these names are DNS labels.
+        if ["services", "networks"].contains(&section) { name.replace('.', "-") } else { name }
     }
 
-    /// Returns the name of an object in the cluster: its own, or one made of the stack's and the key.
-    pub(crate) fn name_of(&self, key: &str, object: &Json) -> String {
-        object["name"].as_str().map_or_else(|| self.scope(key), str::to_owned)
+    /// Returns the top-level definition of an object that a service refers to, and charges its use.
+    fn definition(&self, section: &str, key: &str) -> Result<&Json, Fault> {
+        let Some(object) = self.tree[section].get(key) else {
+            let kind = section.trim_end_matches('s');
+            return Err(Fault::new(format!("undefined {kind} '{key}': define it under the top-level {section}")));
+        };
+        let copied = if section == "volumes" { object } else { &object["name"] };
+        self.reader.budget.charge(crate::budget::size(copied))?;
+        Ok(object)
     }
 
-    /// Returns labels with that of the stack.
-    pub(crate) fn labels(&self, labels: &Json) -> BTreeMap<String, String> {
+    /// Returns these labels and that of the stack.
+    fn labels(&self, labels: &Json) -> BTreeMap<String, String> {
         let mut labels = strings(labels);
-        labels.insert(NAMESPACE_LABEL.to_owned(), self.0.to_owned());
+        labels.insert(NAMESPACE_LABEL.to_owned(), self.project.name.clone());
         labels
     }
-}
 
-/// Returns the texts of a mapping.
-pub(crate) fn strings(object: &Json) -> BTreeMap<String, String> {
-    let entries = object.as_object().into_iter().flatten();
-    entries.map(|(name, value)| (name.clone(), value.as_str().unwrap_or_default().to_owned())).collect()
-}
-
-/// Converts the merged files.
-pub(crate) fn convert(request: &Request<'_>, tree: &Json, name: &str) -> Result<Stack, Stop> {
-    let space = Namespace(name);
-    let mut stack = Stack::default();
-    let refused = |fault: Fault| Stop::Refused(fault.in_file(""));
-    for service in order::sorted(tree).map_err(refused)? {
-        let spec = service::convert(&space, tree, service)
-            .map_err(|fault| refused(fault.within(service).within("services")))?;
-        let after = order::dependencies(&space, tree, service);
-        stack.services.push(StackService { spec, after });
-    }
-    networks(&space, tree, &mut stack).map_err(refused)?;
-    for (section, kind) in [("secrets", ObjectKind::Secret), ("configs", ObjectKind::Config)] {
-        let mut bodies = Vec::new();
-        for (key, object) in tree[section].as_object().into_iter().flatten() {
-            if object["external"] == true {
-                continue;
-            }
-            let data = content(request, object, kind).map_err(|stop| match stop {
-                Stop::Refused(error) => refused(error.fault.within(key).within(section)),
-                Stop::Wanted(path) => Stop::Wanted(path),
-            })?;
-            bodies.push(body(&space, key, object, data));
-        }
-        *(if kind == ObjectKind::Secret { &mut stack.secrets } else { &mut stack.configs }) = bodies;
-    }
-    Ok(stack)
-}
-
-fn body(space: &Namespace<'_>, key: &str, object: &Json, data: Vec<u8>) -> FileBody {
-    let templating = object["template_driver"]
-        .as_str()
-        .map(|name| shoal_protocol::object::Templating { name: name.to_owned(), ..Default::default() });
-    let name = space.name_of(key, object);
-    let labels = space.labels(&object["labels"]);
-    FileBody { name, labels, templating, data: Some(STANDARD.encode(data)), ..FileBody::default() }
-}
-
-/// Returns the data of a secret or config: from a file, from the Compose file itself, or from a variable.
-fn content(request: &Request<'_>, object: &Json, kind: ObjectKind) -> Result<Vec<u8>, Stop> {
-    let refused = |reason: String| Err(Stop::Refused(Fault::new(0, reason).in_file("")));
-    let sources = ["file", "content", "environment", "driver"].map(|name| object[name].as_str());
-    if sources.iter().flatten().count() != 1 {
-        return refused("expected one of file, content, environment or external".to_owned());
-    }
-    let data = match sources {
-        [Some(path), ..] => match request.contents.get(path) {
-            None => return Err(Stop::Wanted(path.to_owned())),
-            Some(Err(reason)) => return refused(format!("{path}: {reason}")),
-            Some(Ok(data)) => data.clone(),
-        },
-        [_, Some(text), ..] => text.as_bytes().to_vec(),
-        [_, _, Some(name), _] => match request.environment.get(name) {
-            Some(value) => value.as_bytes().to_vec(),
-            None => return refused(format!("the variable {name} is not set")),
-        },
-        _ => return refused("drivers of secrets are not supported yet".to_owned()),
-    };
-    match check_data(kind, data.len()) {
-        Ok(()) => Ok(data),
-        Err(error) => refused(error.to_string()),
+    /// Warns about the object with this key.
+    fn warn(&self, key: &str, warning: &str) {
+        self.reader.warn(format!("{key}: {warning}"));
     }
 }
 
-/// Adds the networks that services use. Those that no service uses are not created.
-fn networks(space: &Namespace<'_>, tree: &Json, stack: &mut Stack) -> Result<(), Fault> {
-    let mut used: BTreeSet<&str> = BTreeSet::new();
-    for service in tree["services"].as_object().into_iter().flat_map(|services| services.values()) {
-        match service["networks"].as_object().filter(|networks| !networks.is_empty()) {
-            Some(networks) => used.extend(networks.keys().map(String::as_str)),
-            None => _ = used.insert("default"),
-        }
-    }
-    for key in used {
-        let network = &tree["networks"][key];
-        let name = space.name_of(key, network);
-        if network["external"] == true {
-            stack.external_networks.push(name);
-            continue;
-        }
-        let subnets = network["ipam"]["config"].as_array().into_iter().flatten();
-        let subnets: Vec<Json> = subnets
-            .map(|subnet| json!({"Subnet": subnet["subnet"], "IPRange": subnet["ip_range"], "Gateway": subnet["gateway"]}))
-            .collect();
-        let request = json!({"Name": name, "Driver": network["driver"].as_str().unwrap_or("overlay"),
-            "Labels": space.labels(&network["labels"]), "Options": strings(&network["driver_opts"]),
-            "Internal": network["internal"], "Attachable": network["attachable"], "EnableIPv4": network["enable_ipv4"],
-            "EnableIPv6": network["enable_ipv6"], "IPAM": {"Driver": network["ipam"]["driver"], "Config": subnets}});
-        let request =
-            read_value(request).map_err(|error| Fault::new(0, error.to_string()).within(key).within("networks"))?;
-        stack.networks.push(request);
-    }
-    Ok(())
+fn same_name(other: &str, name: &str) -> Fault {
+    Fault::new(format!("{other} is also named {name} in the cluster; rename one of them"))
 }
 
-/// Returns the labels of a service: its own, that of the stack, and the image as the file names it.
-pub(crate) fn service_labels(space: &Namespace<'_>, service: &Json) -> BTreeMap<String, String> {
-    let mut labels = space.labels(&service["deploy"]["labels"]);
-    labels.insert(IMAGE_LABEL.to_owned(), service["image"].as_str().unwrap_or_default().to_owned());
-    labels
+/// Returns the nanoseconds of a normalized duration; `null` if there is none.
+fn nanos(duration: &Json) -> Json {
+    json!(text(duration).parse::<Nanos>().ok().map(|nanos| nanos.0))
 }

@@ -1,98 +1,159 @@
-//! `.env` beside a Compose file: variables for the file itself. Source: compose-go, `dotenv`.
+//! The dotenv format of `.env`, `env_file` and `label_file`. Source: compose-go, `dotenv/parser.go`.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use crate::budget::VALUE_BYTES;
 use crate::error::Fault;
-use crate::interpolate::Variables;
-use crate::reader;
+use crate::interpolate::{self, Interpolator, Lookup, Variables};
+use crate::paths;
+use crate::reader::Reader;
 
-/// Reads variables. Values may have quotes and may use variables of the user, or those before them; a comment begins
-/// with ` #`.
-pub(crate) fn read(content: &[u8], own: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, Fault> {
-    let text = reader::decode(content)?.replace("\r\n", "\n");
-    let mut variables = BTreeMap::new();
-    let mut rest = text.as_str();
+/// One `NAME=VALUE` of a file.
+pub(crate) struct Statement<'a> {
+    line: usize,
+    name: &'a str,
+    /// The value before interpolation; `None` for a name alone, which takes its value from the environment.
+    template: Option<String>,
+}
+
+/// Returns the path of a directory's `.env`, if it has one.
+pub(crate) fn default_file(reader: &Reader<'_>, directory: &str) -> Result<Option<String>, Fault> {
+    let path = paths::join(directory, ".env");
+    Ok(reader.exists(&path)?.then_some(path))
+}
+
+/// Adds the variables of a file. Its values may use those of `outer`, and then those that were added before them.
+pub(crate) fn read(
+    reader: &Reader<'_>,
+    path: &str,
+    outer: Lookup<'_, '_>,
+    variables: &mut Variables,
+) -> Result<(), Fault> {
+    let content = reader.text(path)?;
+    evaluate(reader, path, parse(&content).map_err(|fault| fault.in_file(path))?, outer, variables)
+}
+
+/// Parses a file. Values may have quotes, and a comment begins with ` #`.
+pub(crate) fn parse(content: &str) -> Result<Vec<Statement<'_>>, Fault> {
+    let mut statements = Vec::new();
     let mut line = 1;
+    let mut start = content;
+    let mut rest = content;
     loop {
-        let start = rest.trim_start();
-        line += lines(&rest[..rest.len() - start.len()]);
-        if start.is_empty() {
-            return Ok(variables);
+        rest = rest.trim_start();
+        line += start[..start.len() - rest.len()].matches('\n').count();
+        start = rest;
+        if rest.is_empty() {
+            return Ok(statements);
         }
-        let end = start.find('\n').unwrap_or(start.len());
-        rest = &start[end..];
-        if start.starts_with('#') {
+        if rest.starts_with('#') {
+            rest = split_line(rest).1;
             continue;
         }
-        let statement = start.strip_prefix("export ").unwrap_or(start).trim_start();
-        let name_end = statement.find(['=', ':', '\n']).unwrap_or(statement.len());
-        let name = statement[..name_end].trim();
+        rest = rest.strip_prefix("export").filter(|after| after.starts_with(is_blank)).unwrap_or(rest);
+        let (name, after) = rest.split_at(rest.find(['=', ':', '\n']).unwrap_or(rest.len()));
+        let name = name.trim();
         if name.is_empty() || !name.chars().all(|char| char.is_alphanumeric() || "_.-[]".contains(char)) {
-            return Err(Fault::new(line, format!("'{name}' is no name of a variable, expected NAME=VALUE")));
+            return Err(Fault::on_line(line, format!("'{name}' is not a variable name, expected NAME=VALUE")));
         }
-        if !statement[name_end..].starts_with(['=', ':']) {
-            variables.extend(own.get(name).map(|value| (name.to_owned(), value.clone())));
-            continue;
-        }
-        let value = statement[name_end + 1..].trim_start_matches([' ', '\t']);
-        let known: BTreeMap<String, String> =
-            variables.iter().chain(own).map(|(name, value)| (name.clone(), value.clone())).collect();
-        let fill = |text: &str| {
-            let mut variables = Variables { known: &known, missing: BTreeSet::new() };
-            variables.substitute(text, 0).map_err(|reason| Fault::new(line, reason))
-        };
-        let (value, after) = match value.chars().next() {
-            Some(quote @ ('"' | '\'')) => {
-                let (inner, after) = quoted(&value[1..], quote)
-                    .ok_or_else(|| Fault::new(line, format!("the quote of {name} is not closed")))?;
-                (if quote == '"' { fill(&unescape(inner))? } else { inner.replace("\\'", "'") }, after)
-            }
-            _ => {
-                let (value, after) = value.split_at(value.find('\n').unwrap_or(value.len()));
-                let value = value.split(" #").next().unwrap_or_default();
-                (fill(value.trim_end())?, after)
-            }
-        };
-        line += lines(&start[..start.len() - after.len()]);
-        variables.insert(name.to_owned(), value);
         rest = after;
-    }
-}
-
-fn lines(text: &str) -> usize {
-    text.matches('\n').count()
-}
-
-/// Splits a text after its opening quote at the closing one.
-fn quoted(text: &str, quote: char) -> Option<(&str, &str)> {
-    let mut is_escaped = false;
-    for (place, char) in text.char_indices() {
-        match char {
-            char if char == quote && !is_escaped => return Some((&text[..place], &text[place + 1..])),
-            char => is_escaped = char == '\\' && !is_escaped,
+        let mut template = None;
+        if let Some(after) = after.strip_prefix(['=', ':']) {
+            let (value, after) = split_value(after.trim_start_matches(is_blank))
+                .ok_or_else(|| Fault::on_line(line, format!("the quote of {name} is not closed")))?;
+            if !interpolate::is_well_formed(&value) {
+                return Err(Fault::on_line(
+                    line,
+                    format!("invalid interpolation format in {name}: write $$ for a plain $"),
+                ));
+            }
+            template = Some(value);
+            rest = after;
         }
+        statements.push(Statement { line, name, template });
     }
-    None
 }
 
-fn unescape(text: &str) -> String {
-    let mut plain = String::new();
+/// Interpolates parsed statements and adds them, as [`read`] does.
+pub(crate) fn evaluate(
+    reader: &Reader<'_>,
+    path: &str,
+    statements: Vec<Statement<'_>>,
+    outer: Lookup<'_, '_>,
+    variables: &mut Variables,
+) -> Result<(), Fault> {
+    for Statement { line, name, template } in statements {
+        reader.budget.charge(VALUE_BYTES)?;
+        let Some(template) = template else {
+            if let Some(value) = outer(name) {
+                reader.budget.charge(value.len())?;
+                variables.insert(name.to_owned(), value.to_owned());
+            }
+            continue;
+        };
+        let lookup = |name: &str| outer(name).or_else(|| variables.get(name).map(String::as_str));
+        let mut interpolator = Interpolator::new(&lookup, &reader.budget);
+        let value = interpolator.text(&template).map_err(|fault| Fault { line, ..fault }.in_file(path))?;
+        for unset in interpolator.unset {
+            // What has lower-case letters is more likely the rest of a password, which must not be printed.
+            let unset = if unset.contains(char::is_lowercase) { "..." } else { &unset };
+            reader.warn(format!(
+                "{path}:{line}: the value of {name} loses ${unset}, as that variable is not set; set it, or put the \
+                 value in single quotes"
+            ));
+        }
+        variables.insert(name.to_owned(), value);
+    }
+    Ok(())
+}
+
+fn is_blank(char: char) -> bool {
+    char.is_whitespace() && char != '\n'
+}
+
+fn split_line(text: &str) -> (&str, &str) {
+    text.split_at(text.find('\n').unwrap_or(text.len()))
+}
+
+/// Returns the value at the start of a text as a template, and the rest. `None` if its quote is not closed.
+fn split_value(text: &str) -> Option<(String, &str)> {
     let mut chars = text.chars();
-    while let Some(char) = chars.next() {
-        match (char, char == '\\') {
-            (_, true) => match chars.next() {
-                Some('n') => plain.push('\n'),
-                Some('r') => plain.push('\r'),
-                Some('t') => plain.push('\t'),
-                Some('$') => plain.push_str("$$"),
-                Some(char @ ('"' | '\\')) => plain.push(char),
-                Some(other) => plain.extend(['\\', other]),
-                None => plain.push('\\'),
+    let Some(quote @ ('"' | '\'')) = chars.next() else {
+        let (line, rest) = split_line(text);
+        return Some((line.split(" #").next()?.trim_end().to_owned(), rest));
+    };
+    let mut value = String::new();
+    loop {
+        match chars.next()? {
+            char if char == quote => break,
+            '\\' => match chars.next()? {
+                char if char == quote => value.push(quote),
+                char if quote == '"' => unescape(char, &mut chars, &mut value),
+                char => value.extend(['\\', char]),
             },
-            (char, false) => plain.push(char),
+            char => value.push(char),
         }
     }
-    plain
+    Some((if quote == '"' { value } else { value.replace('$', "$$") }, chars.as_str()))
+}
+
+/// Appends what a backslash and `escaped` stand for in double quotes.
+fn unescape(escaped: char, rest: &mut std::str::Chars<'_>, value: &mut String) {
+    let octal = rest.as_str().get(..3).and_then(|digits| u8::from_str_radix(digits, 8).ok());
+    match (escaped, octal) {
+        ('a', _) => value.push('\u{7}'),
+        ('b', _) => value.push('\u{8}'),
+        ('f', _) => value.push('\u{c}'),
+        ('n', _) => value.push('\n'),
+        ('r', _) => value.push('\r'),
+        ('t', _) => value.push('\t'),
+        ('v', _) => value.push('\u{b}'),
+        ('\\', _) => value.push('\\'),
+        ('$', _) => value.push_str("$$"),
+        ('0', Some(code)) => {
+            value.push(code.into());
+            rest.nth(2);
+        }
+        (other, _) => value.extend(['\\', other]),
+    }
 }
 
 #[cfg(test)]
@@ -101,8 +162,11 @@ mod tests {
 
     use super::*;
 
-    fn parse(text: &str) -> Result<BTreeMap<String, String>, Fault> {
-        read(text.as_bytes(), &BTreeMap::from([("HOME".to_owned(), "/root".to_owned())]))
+    fn parse(text: &str) -> Result<Variables, Fault> {
+        let read_file = |_: &str| Ok(text.into());
+        let mut variables = Variables::new();
+        read(&Reader::new(&read_file), "/.env", &|name| (name == "HOME").then_some("/root"), &mut variables)?;
+        Ok(variables)
     }
 
     #[test]
@@ -123,9 +187,9 @@ mod tests {
         let variables = parse(text).unwrap();
         assert_eq!(variables.iter().map(|(name, value)| (&**name, &**value)).collect::<Vec<_>>(), want);
         for (text, line, want) in [
-            ("A=1\nB C=2", 2, "'B C' is no name"),
+            ("A=1\nB C=2", 2, "'B C' is not a variable name"),
             ("A=\"1\n2\"\n\nB='x", 4, "the quote of B is not closed"),
-            ("A=1\n=2", 2, "'' is no name"),
+            ("A=1\n=2", 2, "'' is not a variable name"),
             ("A=${", 1, "invalid interpolation format"),
         ] {
             let fault = parse(text).unwrap_err();

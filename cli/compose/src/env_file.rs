@@ -1,83 +1,108 @@
-//! Files with variables: `env_file` of a service, which Docker reads line by line, and `.env` beside the Compose file,
-//! whose values may have quotes.
+//! `env_file` and `label_file` of a service. Source: compose-go, `WithServicesEnvironmentResolved`.
 
-use std::collections::BTreeMap;
+use serde_json::{Value as Json, json};
 
-use serde_json::Value as Json;
-
+use crate::budget::VALUE_BYTES;
 use crate::error::Fault;
-use crate::reader;
+use crate::interpolate::{Lookup, Variables};
+use crate::reader::Reader;
+use crate::tree::{entries, items, strings, text, texts};
+use crate::{dotenv, paths};
 
-/// An entry of `env_file`.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct EnvFile {
-    pub(crate) path: String,
-    pub(crate) is_required: bool,
-}
-
-/// Returns the files that `env_file` names: one path, or a list of paths and objects.
-pub(crate) fn listed(value: Option<&Json>) -> Result<Vec<EnvFile>, Fault> {
-    let file = |value: &Json| {
-        let path = value.as_str().or_else(|| value["path"].as_str());
-        let path = path.ok_or_else(|| Fault::new(0, "expected a path or a list of paths"))?;
-        Ok(EnvFile { path: path.to_owned(), is_required: value["required"] != Json::Bool(false) })
-    };
-    match value {
-        None | Some(Json::Null) => Ok(Vec::new()),
-        Some(Json::Array(items)) => items.iter().map(file).collect(),
-        Some(value) => Ok(vec![file(value)?]),
+/// Adds the contents of a service's files to its `environment` and `labels`, whose own entries win. Returns the
+/// variables that `docker stack` gives another value, with that value.
+pub(crate) fn apply(
+    reader: &Reader<'_>,
+    service: &mut Json,
+    directory: &str,
+    project: Lookup<'_, '_>,
+) -> Result<Variables, Fault> {
+    let mut variables = Variables::new();
+    let mut legacy = Variables::new();
+    let lookup = |name: &str| project(name).or_else(|| service["environment"][name].as_str());
+    for file in items(&service["env_file"]) {
+        let raw = read(reader, file, directory, &lookup, &mut variables);
+        legacy.extend(raw.map_err(|fault| fault.within("env_file"))?);
     }
+    if service.get("env_file").is_some() {
+        service["env_file"] = items(&service["env_file"]).map(|file| file["path"].clone()).collect();
+    }
+    legacy.extend(strings(&service["environment"]));
+    // `docker stack` takes an empty value for a missing one.
+    for (name, value) in legacy.iter_mut().filter(|(_, value)| value.is_empty()) {
+        project(name).unwrap_or_default().clone_into(value);
+        reader.budget.charge(value.len())?;
+    }
+    add_defaults(service, "environment", variables);
+    legacy.retain(|name, value| service["environment"][name].as_str().is_some_and(|new| new != value));
+
+    let mut labels = Variables::new();
+    for path in texts(&service["label_file"]) {
+        let path = paths::join(directory, path);
+        dotenv::read(reader, &path, &|_| None, &mut labels).map_err(|fault| fault.within("label_file"))?;
+    }
+    add_defaults(service, "labels", labels);
+    Ok(legacy)
 }
 
-/// Reads `NAME=VALUE` line by line. Quotes belong to the value. A name alone takes its value from the user's
-/// environment, or is left out. Source: docker/cli, `kvfile`.
-pub(crate) fn read(content: &[u8], own: &BTreeMap<String, String>) -> Result<Vec<(String, String)>, Fault> {
-    let text = reader::decode(content)?;
-    let mut variables = Vec::new();
-    for (place, line) in text.lines().enumerate() {
-        let line = line.trim_start();
+/// Adds the variables of one entry of `env_file`. Returns them as `docker stack` reads them.
+fn read(
+    reader: &Reader<'_>,
+    file: &Json,
+    directory: &str,
+    lookup: Lookup<'_, '_>,
+    variables: &mut Variables,
+) -> Result<Variables, Fault> {
+    let path = paths::join(directory, text(&file["path"]));
+    if file["required"] == false && !reader.exists(&path)? {
+        return Ok(Variables::new());
+    }
+    let content = reader.text(&path)?;
+    let raw = parse_raw(reader, &content, lookup).map_err(|fault| fault.in_file(&path));
+    if file["format"] != "raw" {
+        match dotenv::parse(&content).map_err(|fault| fault.in_file(&path)) {
+            Ok(statements) => {
+                dotenv::evaluate(reader, &path, statements, lookup, variables)?;
+                return Ok(raw.unwrap_or_default());
+            }
+            Err(fault) if raw.is_err() => return Err(fault),
+            // Compose refuses the file, so it was written for `docker stack`.
+            Err(fault) => reader.warn(format!(
+                "{fault}; so all values of this file are taken literally, quotes too; correct it, or add 'format: raw'"
+            )),
+        }
+    }
+    let raw = raw?;
+    variables.extend(raw.clone());
+    Ok(raw)
+}
+
+/// Parses `format: raw`, in which all that follows `=` is the value. Source: docker/cli, `kvfile`.
+fn parse_raw(reader: &Reader<'_>, content: &str, lookup: Lookup<'_, '_>) -> Result<Variables, Fault> {
+    let mut variables = Variables::new();
+    for (index, line) in content.lines().map(str::trim_start).enumerate() {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let (name, value) = line.split_once('=').map_or((line, None), |(name, value)| (name, Some(value.to_owned())));
-        if name.is_empty() {
-            return Err(Fault::new(place + 1, format!("no variable name on line '{line}'")));
+        let (name, value) =
+            line.split_once('=').map_or_else(|| (line, lookup(line)), |(name, value)| (name, Some(value)));
+        if name.is_empty() || name.contains([' ', '\t']) {
+            return Err(Fault::on_line(index + 1, format!("'{name}' is not a variable name, expected NAME=VALUE")));
         }
-        if name.contains([' ', '\t']) {
-            return Err(Fault::new(place + 1, format!("variable '{name}' contains whitespaces")));
-        }
-        if let Some(value) = value.or_else(|| own.get(name).cloned()) {
-            variables.push((name.to_owned(), value));
+        if let Some(value) = value {
+            reader.budget.charge(VALUE_BYTES + value.len())?;
+            variables.insert(name.to_owned(), value.to_owned());
         }
     }
     Ok(variables)
 }
 
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn variables_are_read_as_docker_reads_them() {
-        let own = BTreeMap::from([("HOME".to_owned(), "/root".to_owned())]);
-        let text = "\u{feff}# comment\r\nA=\"1 2\" \r\n\r\n  B=\nHOME\nNO\nC=a=b\n";
-        let want = [("A", "\"1 2\" "), ("B", ""), ("HOME", "/root"), ("C", "a=b")];
-        let read_all = read(text.as_bytes(), &own).unwrap();
-        assert_eq!(read_all.iter().map(|(name, value)| (&**name, &**value)).collect::<Vec<_>>(), want);
-        for (text, want) in [("A=1\n=2", "no variable name"), ("A=1\nexport B=2", "contains whitespaces")] {
-            let fault = read(text.as_bytes(), &own).unwrap_err();
-            assert!(fault.line == 2 && fault.reason.contains(want), "{fault:?}");
+fn add_defaults(service: &mut Json, key: &str, defaults: Variables) {
+    if !defaults.is_empty() {
+        let mut all = json!(defaults);
+        for (name, value) in entries(&service[key]) {
+            all[name] = value.clone();
         }
-    }
-
-    #[test]
-    fn files_are_listed_in_all_forms() {
-        let file = |path: &str, is_required| EnvFile { path: path.to_owned(), is_required };
-        let list = json!(["a", {"path": "b", "required": false}]);
-        assert_eq!(listed(Some(&list)).unwrap(), [file("a", true), file("b", false)]);
-        assert_eq!(listed(Some(&json!("a"))).unwrap(), [file("a", true)]);
-        assert!(listed(Some(&json!([1]))).is_err());
+        service[key] = all;
     }
 }

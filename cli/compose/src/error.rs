@@ -1,32 +1,24 @@
-//! Errors with their place: the file, the line, and the keys that lead to the value.
+//! Errors with their location: the file, the line, and the keys that lead to the value.
 
 use std::fmt;
 
-/// A reason for not taking a Compose file. Nothing was changed.
+/// Why Compose files were refused. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub struct ComposeError {
-    /// Name of the file as the user gave it; empty if the error is about several files.
-    pub file: String,
-    /// What is wrong, and where in the file.
-    pub fault: Fault,
+pub enum ComposeError {
+    /// No file was named, and none has a default name.
+    #[error("there is no compose.yaml in this directory or above it; specify a Compose file (with --compose-file)")]
+    NoFile,
+    /// A file is unreadable or malformed, or asks for something unsupported.
+    #[error(transparent)]
+    Invalid(#[from] Fault),
 }
 
-impl fmt::Display for ComposeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { file, fault: Fault { line, path, reason } } = self;
-        match (file.is_empty(), line) {
-            (false, 0) => write!(f, "{file}: ")?,
-            (false, line) => write!(f, "{file}:{line}: ")?,
-            (true, _) => {}
-        }
-        if path.is_empty() { f.write_str(reason) } else { write!(f, "{path}: {reason}") }
-    }
-}
-
-/// What is wrong in a file. Functions add the keys while they return, so the innermost one only knows its own value.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// An error in a file. Callers add keys as it propagates, so a function only needs to know its own value.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct Fault {
-    /// Line of the value, counted from one; 0 if it is not known.
+    /// Name of the file; empty if it is unknown.
+    pub file: String,
+    /// Line of the value, counted from one; 0 if it is unknown.
     pub line: usize,
     /// Keys that lead to the value, such as `services.web.ports[0]`.
     pub path: String,
@@ -35,41 +27,53 @@ pub struct Fault {
 }
 
 impl Fault {
-    pub(crate) fn new(line: usize, reason: impl Into<String>) -> Self {
-        Self { line, path: String::new(), reason: reason.into() }
+    pub(crate) fn new(reason: impl Into<String>) -> Self {
+        Self::on_line(0, reason)
     }
 
-    /// Adds the key under which the value is.
+    pub(crate) fn on_line(line: usize, reason: impl Into<String>) -> Self {
+        Self { file: String::new(), line, path: String::new(), reason: reason.into() }
+    }
+
+    /// Prepends a key to the path. A fault that has its file is complete, and stays as it is.
     #[must_use]
     pub(crate) fn within(mut self, key: &str) -> Self {
-        let dot = if self.path.is_empty() || self.path.starts_with('[') { "" } else { "." };
-        self.path = format!("{key}{dot}{}", self.path);
+        if self.file.is_empty() {
+            let dot = if self.path.is_empty() || self.path.starts_with('[') { "" } else { "." };
+            self.path = format!("{key}{dot}{}", self.path);
+        }
         self
     }
 
-    /// Adds the place in a list.
+    /// Prepends the index in a list to the path.
     #[must_use]
-    pub(crate) fn at(self, place: usize) -> Self {
-        self.within(&format!("[{place}]"))
+    pub(crate) fn at(self, index: usize) -> Self {
+        self.within(&format!("[{index}]"))
     }
 
-    /// Names the file.
-    pub(crate) fn in_file(self, file: &str) -> ComposeError {
-        ComposeError { file: file.to_owned(), fault: self }
+    #[must_use]
+    pub(crate) fn in_service(self, key: &str) -> Self {
+        self.within(key).within("services")
+    }
+
+    /// Sets the file, unless the fault has one.
+    #[must_use]
+    pub(crate) fn in_file(mut self, file: &str) -> Self {
+        if self.file.is_empty() {
+            file.clone_into(&mut self.file);
+        }
+        self
     }
 }
 
-/// Why reading stops.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Stop {
-    /// The files are refused.
-    Refused(ComposeError),
-    /// The content of this file is needed first.
-    Wanted(String),
-}
-
-impl From<ComposeError> for Stop {
-    fn from(error: ComposeError) -> Self {
-        Self::Refused(error)
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { file, line, path, reason } = self;
+        match (file.is_empty(), line) {
+            (false, 0) => write!(f, "{file}: ")?,
+            (false, line) => write!(f, "{file}:{line}: ")?,
+            (true, _) => {}
+        }
+        if path.is_empty() { f.write_str(reason) } else { write!(f, "{path}: {reason}") }
     }
 }

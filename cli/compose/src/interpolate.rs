@@ -1,149 +1,164 @@
-//! Variables in the values of a file: `$NAME`, `${NAME}`, `${NAME:-default}` and the like.
+//! Interpolation of variables: `$NAME`, `${NAME}`, `${NAME:-default}` and the like.
 //!
-//! Follows the Compose specification, which allows more than `docker stack`: defaults may contain variables, and
-//! `$NAME-x` is the variable followed by `-x`. A `$` that begins nothing stays. Source: compose-spec, "Interpolation";
-//! docker/cli, `template`.
+//! Defaults may contain variables, `$$` is a plain `$`, and so is a `$` that no name follows. Source: compose-go,
+//! `template/template.go`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::budget::Budget;
 use crate::error::Fault;
 use crate::yaml::{Node, Value};
 
-/// Upper bound on the bytes of one value after its variables are filled in.
-const TEXT_BYTES_MAX: usize = 1 << 20;
-/// Upper bound on variables within the defaults of others.
+/// Upper bound on the nesting of variables in the defaults of others.
 const DEPTH_MAX: usize = 16;
 
-/// The variables that files may use.
-pub(crate) struct Variables<'a> {
-    /// Values by name.
-    pub(crate) known: &'a BTreeMap<String, String>,
-    /// Names that were used without a value or default.
-    pub(crate) missing: BTreeSet<String>,
+/// The values of variables by name.
+pub(crate) type Variables = BTreeMap<String, String>;
+/// Returns the value of a variable.
+pub(crate) type Lookup<'a, 'v> = &'a dyn Fn(&str) -> Option<&'v str>;
+
+/// Replaces variables by their values.
+pub(crate) struct Interpolator<'a, 'v> {
+    lookup: Lookup<'a, 'v>,
+    budget: &'a Budget,
+    /// The variables that had neither a value nor a default.
+    pub(crate) unset: BTreeSet<String>,
 }
 
-impl Variables<'_> {
-    /// Fills in the variables of a whole tree. Keys are left as they are.
-    pub(crate) fn fill(&mut self, node: &mut Node) -> Result<(), Fault> {
+/// A part of a text with variables.
+enum Token<'a> {
+    Literal(&'a str),
+    /// A variable with an operator such as `:-`, which may be empty, and the text after that.
+    Variable {
+        name: &'a str,
+        operator: &'a str,
+        argument: &'a str,
+    },
+}
+
+impl<'a, 'v> Interpolator<'a, 'v> {
+    pub(crate) fn new(lookup: Lookup<'a, 'v>, budget: &'a Budget) -> Self {
+        Self { lookup, budget, unset: BTreeSet::new() }
+    }
+
+    /// Interpolates all values of a tree. Keys stay as they are.
+    pub(crate) fn tree(&mut self, node: &mut Node) -> Result<(), Fault> {
         match &mut node.value {
             Value::Text(text) if text.contains('$') => {
-                *text = self.substitute(text, 0).map_err(|reason| Fault::new(node.line, reason))?;
+                *text = self.text(text).map_err(|fault| Fault { line: node.line, ..fault })?;
             }
             Value::List(items) => {
-                for (place, item) in items.iter_mut().enumerate() {
-                    self.fill(item).map_err(|fault| fault.at(place))?;
+                for (index, item) in items.iter_mut().enumerate() {
+                    self.tree(item).map_err(|fault| fault.at(index))?;
                 }
             }
             Value::Map(entries) => {
                 for (key, item) in entries {
-                    self.fill(item).map_err(|fault| fault.within(key))?;
+                    self.tree(item).map_err(|fault| fault.within(key))?;
                 }
             }
-            Value::Null | Value::Bool(_) | Value::Whole(_) | Value::Number(_) | Value::Text(_) => {}
+            Value::Null | Value::Bool(_) | Value::Integer(_) | Value::Float(_) | Value::Text(_) => {}
         }
         Ok(())
     }
 
-    pub(crate) fn substitute(&mut self, text: &str, depth: usize) -> Result<String, String> {
+    pub(crate) fn text(&mut self, text: &str) -> Result<String, Fault> {
+        self.expand(text, 0)
+    }
+
+    fn expand(&mut self, text: &str, depth: usize) -> Result<String, Fault> {
         if depth > DEPTH_MAX {
-            return Err(format!("more than {DEPTH_MAX} variables are nested"));
+            return Err(Fault::new(format!("more than {DEPTH_MAX} variables are nested")));
         }
-        let mut filled = String::new();
+        let mut expanded = String::new();
         let mut rest = text;
-        while let Some(place) = rest.find('$') {
-            filled.push_str(&rest[..place]);
-            rest = &rest[place + 1..];
-            if let Some(after) = rest.strip_prefix('$') {
-                filled.push('$');
-                rest = after;
-            } else if let Some(after) = rest.strip_prefix('{') {
-                let end = closing(after).ok_or_else(|| malformed(text))?;
-                filled.push_str(&self.braced(&after[..end], text, depth)?);
-                rest = &after[end + 1..];
-            } else {
-                let name = name_of(rest);
-                if name.is_empty() {
-                    filled.push('$');
-                } else {
-                    filled.push_str(&self.value(name));
+        while !rest.is_empty() {
+            match next_token(&mut rest) {
+                Some(Token::Literal(literal)) => expanded.push_str(literal),
+                Some(Token::Variable { name, operator, argument }) => {
+                    expanded.push_str(&self.variable(name, operator, argument, depth)?);
                 }
-                rest = &rest[name.len()..];
-            }
-            if filled.len() > TEXT_BYTES_MAX {
-                return Err(format!("with its variables the value is larger than {TEXT_BYTES_MAX} bytes"));
+                None => {
+                    return Err(Fault::new(format!("invalid interpolation format in '{text}': write $$ for a plain $")));
+                }
             }
         }
-        filled.push_str(rest);
-        Ok(filled)
+        Ok(expanded)
     }
 
-    fn braced(&mut self, inner: &str, whole: &str, depth: usize) -> Result<String, String> {
-        let name = name_of(inner);
-        let rest = &inner[name.len()..];
-        if name.is_empty() {
-            return Err(malformed(whole));
-        }
-        if rest.is_empty() {
-            return Ok(self.value(name));
-        }
-        let (counts_empty, rest) = rest.strip_prefix(':').map_or((true, rest), |rest| (false, rest));
-        let value = self.known.get(name).filter(|value| counts_empty || !value.is_empty()).cloned();
-        let mut chars = rest.chars();
-        match (chars.next(), value) {
-            (Some('-' | '?'), Some(value)) => Ok(value),
-            (Some('-'), None) | (Some('+'), Some(_)) if self.has_variable(chars.as_str()) => {
-                self.substitute(chars.as_str(), depth + 1)
-            }
-            // `docker stack` takes defaults as they are, `$$` too.
-            (Some('-'), None) | (Some('+'), Some(_)) => Ok(chars.as_str().to_owned()),
-            (Some('+'), None) => Ok(String::new()),
-            (Some('?'), None) => {
-                let message = self.substitute(chars.as_str(), depth + 1)?;
+    fn variable(&mut self, name: &str, operator: &str, argument: &str, depth: usize) -> Result<String, Fault> {
+        let value = (self.lookup)(name).filter(|value| !value.is_empty() || !operator.starts_with(':'));
+        match (operator.trim_start_matches(':'), value) {
+            ("-", None) if is_password_hash(argument) => Ok(argument.to_owned()),
+            ("-", None) | ("+", Some(_)) => self.expand(argument, depth + 1),
+            (_, Some(value)) => self.budget.charge(value.len()).map(|()| value.to_owned()),
+            ("+", None) => Ok(String::new()),
+            ("?", None) => {
+                let message = self.expand(argument, depth + 1)?;
                 let colon = if message.is_empty() { "" } else { ": " };
-                Err(format!("required variable {name} is missing a value{colon}{message}"))
+                Err(Fault::new(format!("required variable {name} is missing a value{colon}{message}")))
             }
-            _ => Err(malformed(whole)),
+            (_, None) => {
+                self.unset.insert(name.to_owned());
+                Ok(String::new())
+            }
         }
     }
-
-    /// Returns true if a default uses a variable. `$$` is none, and neither is `$NAME` without a value, as in the hash
-    /// of a password.
-    fn has_variable(&self, default: &str) -> bool {
-        let plain = default.replace("$$", "");
-        plain.split('$').skip(1).any(|rest| rest.starts_with('{') || self.known.contains_key(name_of(rest)))
-    }
-
-    fn value(&mut self, name: &str) -> String {
-        self.known.get(name).cloned().unwrap_or_else(|| {
-            self.missing.insert(name.to_owned());
-            String::new()
-        })
-    }
 }
 
-/// Returns the name of a variable at the start of a text; empty if there is none.
-fn name_of(text: &str) -> &str {
+/// Returns true if each `${` of a text begins a variable.
+pub(crate) fn is_well_formed(mut text: &str) -> bool {
+    while !text.is_empty() && next_token(&mut text).is_some() {}
+    text.is_empty()
+}
+
+/// Takes the first token off a text; `None` if it is malformed.
+fn next_token<'a>(text: &mut &'a str) -> Option<Token<'a>> {
+    let (token, rest) = if let Some(rest) = text.strip_prefix("$$") {
+        (Token::Literal("$"), rest)
+    } else if let Some(braced) = text.strip_prefix("${") {
+        let end = closing_brace(braced)?;
+        let (name, modifier) = split_name(&braced[..end])?;
+        let operator = match modifier {
+            "" => "",
+            _ => [":-", ":+", ":?", "-", "+", "?"].into_iter().find(|operator| modifier.starts_with(operator))?,
+        };
+        (Token::Variable { name, operator, argument: &modifier[operator.len()..] }, &braced[end + 1..])
+    } else if let Some((name, rest)) = text.strip_prefix('$').and_then(split_name) {
+        (Token::Variable { name, operator: "", argument: "" }, rest)
+    } else {
+        let (literal, rest) = text.split_at(text.find('$').map_or(text.len(), |index| index.max(1)));
+        (Token::Literal(literal), rest)
+    };
+    *text = rest;
+    Some(token)
+}
+
+/// Splits a text after the name of a variable; `None` if it does not begin with one.
+fn split_name(text: &str) -> Option<(&str, &str)> {
     let end = text.find(|char: char| !char.is_ascii_alphanumeric() && char != '_').unwrap_or(text.len());
-    if text.starts_with(|first: char| first.is_ascii_digit()) { "" } else { &text[..end] }
+    (end > 0 && !text.starts_with(|first: char| first.is_ascii_digit())).then(|| text.split_at(end))
 }
 
-/// Returns the place of the brace that ends a variable. Pairs of braces belong to its default, such as other variables
-/// or JSON.
-fn closing(text: &str) -> Option<usize> {
+/// Returns the index of the brace that ends a variable. Pairs of braces, as in JSON, belong to its default.
+fn closing_brace(text: &str) -> Option<usize> {
     let mut open = 0;
-    for (place, char) in text.char_indices() {
+    for (index, char) in text.char_indices() {
         match char {
             '{' => open += 1,
-            '}' if open == 0 => return Some(place),
+            '}' if open == 0 => return Some(index),
             '}' => open -= 1,
             _ => {}
         }
     }
-    text.find('}')
+    text.rfind('}')
 }
 
-fn malformed(text: &str) -> String {
-    format!("invalid interpolation format in '{text}': write $$ for a plain $")
+/// Returns true for an unescaped hash in the format of crypt(5). Compose would destroy it, so it is from a file for
+/// `docker stack`, which takes defaults literally.
+fn is_password_hash(default: &str) -> bool {
+    const SCHEMES: [&str; 10] = ["1", "2a", "2b", "2y", "5", "6", "apr1", "argon2i", "argon2id", "y"];
+    matches!(default.splitn(4, '$').collect::<Vec<_>>()[..], [_, scheme, _, _] if SCHEMES.contains(&scheme))
 }
 
 #[cfg(test)]
@@ -152,9 +167,11 @@ mod tests {
 
     use super::*;
 
-    fn fill(text: &str) -> Result<String, String> {
-        let known = [("A", "1"), ("EMPTY", ""), ("long_1", "x")].map(|(name, value)| (name.into(), value.into()));
-        Variables { known: &known.into(), missing: BTreeSet::new() }.substitute(text, 0)
+    fn interpolate(text: &str) -> Result<String, String> {
+        let variables = BTreeMap::from([("A", "1"), ("EMPTY", ""), ("long_1", "x")]);
+        Interpolator::new(&|name| variables.get(name).copied(), &Budget::default())
+            .text(text)
+            .map_err(|fault| fault.reason)
     }
 
     #[test]
@@ -172,10 +189,11 @@ mod tests {
             ("^/a$|cost 5$ $1", "^/a$|cost 5$ $1"),
             ("${NO:-{\"a\":1}}${A:-{}}", "{\"a\":1}1"),
             ("${NO:-{}", "{"),
-            ("${NO:-$$apr1$$x}|${NO:-$$$A}", "$$apr1$$x|$1"),
+            ("${NO:-$$apr1$$x}|${NO:-$$$A}", "$apr1$x|$1"),
+            ("${NO:-$NEITHER}", ""),
             ("${NO:-$2y$05$oZc/3V}", "$2y$05$oZc/3V"),
         ] {
-            assert_eq!(fill(text).as_deref(), Ok(want), "{text}");
+            assert_eq!(interpolate(text).as_deref(), Ok(want), "{text}");
         }
         for (text, want) in [
             ("${NO:?set it}", "required variable NO is missing a value: set it"),
@@ -185,7 +203,7 @@ mod tests {
             ("${A b}", "write $$ for a plain $"),
             (&format!("{}{}", "${NO:-".repeat(40), "}".repeat(40)), "more than 16 variables are nested"),
         ] {
-            let reason = fill(text).unwrap_err();
+            let reason = interpolate(text).unwrap_err();
             assert!(reason.ends_with(want), "{text}: {reason}");
         }
     }
@@ -193,7 +211,7 @@ mod tests {
     proptest! {
         #[test]
         fn no_text_makes_it_panic(text in "[${}A:+?é-]{0,24}") {
-            let _ = fill(&text);
+            let _ = interpolate(&text);
         }
     }
 }

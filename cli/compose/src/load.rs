@@ -1,141 +1,271 @@
-//! Services and files that a Compose file refers to: `include` and `extends`. Source: compose-go, `loader/include.go`,
-//! `extends.go`.
+//! Loads Compose files with their `include` and `extends`, and merges them. Source: compose-go, `loader/loader.go`,
+//! `include.go`, `extends.go`.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
-use serde_json::{Map, Value as Json};
+use serde_json::{Value as Json, json};
 
-use crate::error::{Fault, Stop};
-use crate::merge::{Part, merge_files, merge_objects};
-use crate::normalize::Notes;
-use crate::project::load_file;
-use crate::schema::SERVICE;
-use crate::{Request, Source, dotenv, paths};
+use crate::error::Fault;
+use crate::interpolate::{Interpolator, Variables};
+use crate::normalize::Normalizer;
+use crate::reader::{ComposeFile, Reader};
+use crate::schema::{FILE, SERVICE};
+use crate::tree::{VARIABLE_VALUE, entries, entries_mut, items, remove, text, texts};
+use crate::yaml::{Node, Value};
+use crate::{dotenv, merge, paths};
 
-/// Upper bound on files that include each other, and on services that extend each other.
-const DEPTH_MAX: usize = 16;
+/// Upper bound on the nesting of includes, and on a chain of services that extend each other.
+const DEPTH_MAX: usize = 32;
 
-/// Reads a file and those that it refers to.
-pub(crate) fn load(request: &Request<'_>, source: &Source, notes: &mut Notes, depth: usize) -> Result<Part, Stop> {
-    if depth > DEPTH_MAX {
-        let reason = format!("more than {DEPTH_MAX} files include each other: is it a circle?");
-        return Err(Fault::new(0, reason).in_file(&source.name).into());
+/// The variables of the project, or of an included one.
+pub(crate) struct Scope {
+    /// Identifies the scope in caches.
+    id: usize,
+    /// The scope of the including project, whose variables win.
+    parent: Option<Rc<Scope>>,
+    variables: Variables,
+}
+
+impl Scope {
+    pub(crate) fn root(variables: Variables) -> Rc<Self> {
+        Rc::new(Self { id: 0, parent: None, variables })
     }
-    let mut part = load_file(request, source, notes)?;
-    let names: Vec<String> = part.tree["services"].as_object().into_iter().flat_map(Map::keys).cloned().collect();
-    for name in names {
-        if part.tree["services"][&name].get("extends").is_some() {
-            let service = extended(request, source, &part, &name, notes, 0)?;
-            part.tree["services"][&name] = service;
-        }
+
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        let inherited = self.parent.as_ref().and_then(|parent| parent.get(name));
+        inherited.or_else(|| self.variables.get(name).map(String::as_str))
     }
-    let included = part.tree.as_object_mut().and_then(|tree| tree.remove("include")).unwrap_or_default();
-    let mut whole: Option<Part> = None;
-    let mut add = |next: Part| match &mut whole {
-        None => whole = Some(next),
-        Some(whole) => {
-            whole.cleared.extend(next.cleared.iter().cloned());
-            merge_files(&mut whole.tree, next);
+}
+
+/// Loads the files of a project. Its caches make the time grow with the input, however often a file is referred to.
+pub(crate) struct Loader<'a> {
+    reader: &'a Reader<'a>,
+    project_directory: &'a str,
+    interpolates: bool,
+    /// Scopes by their parent and their files.
+    scopes: BTreeMap<(usize, Vec<String>), Rc<Scope>>,
+    /// Included projects by their scope, directory and files.
+    included: BTreeMap<(usize, String, Vec<String>), Json>,
+}
+
+/// What paths and variables in a file are resolved against.
+#[derive(Clone, Copy)]
+pub(crate) struct Origin<'a> {
+    pub(crate) directory: &'a str,
+    pub(crate) scope: &'a Rc<Scope>,
+}
+
+/// Where `extends` looks for a service.
+#[derive(Clone, Copy)]
+enum Services<'a> {
+    /// The document that is being loaded, with the services that it includes.
+    Loaded { tree: &'a Json, resets: &'a Json },
+    /// Another file. Only the service that is extended has to be valid.
+    InFile(&'a ComposeFile),
+}
+
+impl<'a> Loader<'a> {
+    pub(crate) fn new(reader: &'a Reader<'a>, project_directory: &'a str, interpolates: bool) -> Self {
+        Self { reader, project_directory, interpolates, scopes: BTreeMap::new(), included: BTreeMap::new() }
+    }
+
+    /// Returns the files of a project as one tree. `depth` is the number of includes that lead to it.
+    pub(crate) fn load(&mut self, files: &[Rc<ComposeFile>], origin: Origin<'_>, depth: usize) -> Result<Json, Fault> {
+        let mut merged = Json::Null;
+        for file in files {
+            for document in &file.documents {
+                let tree = self.document(&document.root, &document.resets, origin, depth);
+                let mut tree = tree.map_err(|fault| fault.in_file(&file.name))?;
+                if !merged.is_null() {
+                    // `docker stack config` prints the version of the first file.
+                    remove(&mut tree, "version");
+                }
+                merge::reset(&mut merged, &document.resets);
+                merge::merge_object(&mut merged, tree, FILE);
+            }
         }
-    };
-    for (place, entry) in included.as_array().into_iter().flatten().enumerate() {
-        let fault =
-            |reason: &str| Stop::Refused(Fault::new(0, reason).at(place).within("include").in_file(&source.name));
-        let listed = |key: &str| -> Vec<&str> {
-            let value = if entry.is_string() && key == "path" { entry } else { &entry[key] };
-            let list = value.as_array().into_iter().flatten().filter_map(Json::as_str);
-            value.as_str().into_iter().chain(list).collect()
+        self.resolve_variables(&mut merged, origin.scope)?;
+        Ok(merged)
+    }
+
+    fn document(&mut self, root: &Node, resets: &Json, origin: Origin<'_>, depth: usize) -> Result<Json, Fault> {
+        if !matches!(root.value, Value::Map(_)) {
+            return Err(Fault::new("top-level object must be a mapping"));
+        }
+        let mut tree = Normalizer(&self.reader.budget).object(&self.interpolate(root, origin.scope)?, FILE)?;
+        self.resolver(origin).file(&mut tree)?;
+        for (index, entry) in items(&remove(&mut tree, "include")).enumerate() {
+            let included = self.include(entry, origin, depth).map_err(|fault| fault.at(index).within("include"))?;
+            merge::import(&mut tree, included, resets);
+        }
+        let mut extended = Vec::new();
+        for (key, _) in entries(&tree["services"]).filter(|(_, service)| !service["extends"].is_null()) {
+            let service = self.extend(Services::Loaded { tree: &tree, resets }, key, origin, 0);
+            extended.push((key.to_owned(), service.map_err(|fault| fault.within("extends").in_service(key))?));
+        }
+        for (key, service) in extended {
+            tree["services"][key] = service;
+        }
+        Ok(tree)
+    }
+
+    /// Returns the project that an entry of `include` names.
+    fn include(&mut self, entry: &Json, origin: Origin<'_>, depth: usize) -> Result<Json, Fault> {
+        if depth >= DEPTH_MAX {
+            return Err(Fault::new(format!("more than {DEPTH_MAX} files include each other: is it a circle?")));
+        }
+        let resolver = self.resolver(origin);
+        let files = texts(&entry["path"]).map(|path| resolver.local_file(path)).collect::<Result<Vec<_>, _>>()?;
+        let first = files.first().ok_or_else(|| Fault::new("expected a path, or a mapping with a path"))?;
+        let directory = match text(&entry["project_directory"]) {
+            "" => paths::parent(first),
+            path => resolver.absolute(path),
         };
-        let files: Vec<String> = listed("path").into_iter().map(|path| paths::join(&source.directory, path)).collect();
-        let first = files.first().ok_or_else(|| fault("expected a path, or an object with a path"))?;
-        let directory = entry["project_directory"].as_str().map(|path| paths::join(&source.directory, path));
-        let directory = directory.unwrap_or_else(|| paths::parent(first));
-        let variables = listed("env_file").into_iter().map(|path| paths::join(&source.directory, path)).collect();
-        let environment = environment(request, &directory, variables)?;
-        let request = Request { environment: &environment, ..*request };
-        for path in files {
-            let content = wanted(&request, &path)?.map_err(|reason| fault(&format!("{path}: {reason}")))?.to_vec();
-            let source = Source { name: path, directory: directory.clone(), content };
-            add(load(&request, &source, notes, depth + 1)?);
+        let mut env_files: Vec<String> = texts(&entry["env_file"]).map(|path| resolver.absolute(path)).collect();
+        if env_files.is_empty() {
+            env_files.extend(dotenv::default_file(self.reader, &directory)?);
         }
-    }
-    add(part);
-    Ok(whole.unwrap_or_default())
-}
-
-/// Returns the content of a file, or asks for it.
-fn wanted<'a>(request: &Request<'a>, path: &str) -> Result<Result<&'a [u8], &'a crate::Unread>, Stop> {
-    let content = request.contents.get(path).ok_or_else(|| Stop::Wanted(path.to_owned()))?;
-    Ok(content.as_deref())
-}
-
-/// Returns the variables for the files of a directory: those of the user, then those in the files given, or else in
-/// `.env`.
-pub(crate) fn environment(
-    request: &Request<'_>,
-    directory: &str,
-    files: Vec<String>,
-) -> Result<BTreeMap<String, String>, Stop> {
-    let is_given = !files.is_empty();
-    let files = if is_given { files } else { vec![paths::join(directory, ".env")] };
-    let mut variables = BTreeMap::new();
-    for path in files {
-        match wanted(request, &path)? {
-            Ok(content) => {
-                variables.extend(dotenv::read(content, request.environment).map_err(|fault| fault.in_file(&path))?)
+        let scope = self.scope(origin.scope, env_files)?;
+        let key = (scope.id, directory.clone(), files.clone());
+        if !self.included.contains_key(&key) {
+            let files = files.iter().map(|path| self.reader.parse(path, path)).collect::<Result<Vec<_>, _>>()?;
+            let mut tree = self.load(&files, Origin { directory: &directory, scope: &scope }, depth + 1)?;
+            for build in entries_mut(&mut tree, "services").filter_map(|(_, service)| service.get_mut("build")) {
+                if build["context"].is_null() {
+                    build["context"] = json!(directory);
+                }
             }
-            Err(unread) if unread.is_missing && !is_given => {}
-            Err(unread) => return Err(Fault::new(0, unread.to_string()).in_file(&path).into()),
+            self.included.insert(key.clone(), tree);
+        }
+        self.reader.budget.copy(&self.included[&key])
+    }
+
+    /// Returns a scope with the variables of these files added; the parent itself if they add none.
+    fn scope(&mut self, parent: &Rc<Scope>, env_files: Vec<String>) -> Result<Rc<Scope>, Fault> {
+        let key = (parent.id, env_files);
+        if let Some(scope) = self.scopes.get(&key) {
+            return Ok(Rc::clone(scope));
+        }
+        let mut variables = Variables::new();
+        for path in &key.1 {
+            dotenv::read(self.reader, path, &|name| parent.get(name), &mut variables)?;
+        }
+        let scope = match variables.keys().all(|name| parent.get(name).is_some()) {
+            true => Rc::clone(parent),
+            false => Rc::new(Scope { id: self.scopes.len() + 1, parent: Some(Rc::clone(parent)), variables }),
+        };
+        self.scopes.insert(key, Rc::clone(&scope));
+        Ok(scope)
+    }
+
+    /// Returns a service, merged over the one that it extends.
+    fn extend(&self, services: Services<'_>, key: &str, origin: Origin<'_>, depth: usize) -> Result<Json, Fault> {
+        if depth > DEPTH_MAX {
+            return Err(Fault::new(format!("more than {DEPTH_MAX} services extend each other: is it a circle?")));
+        }
+        let (mut service, resets) = match services {
+            Services::Loaded { tree, resets } => {
+                let service = tree["services"].get(key).ok_or_else(|| no_service(key, "this file"))?;
+                (self.reader.budget.copy(service)?, resets)
+            }
+            Services::InFile(file) => self.service_in_file(file, key, origin)?,
+        };
+        let extends = remove(&mut service, "extends");
+        let mut base = match (text(&extends["service"]), text(&extends["file"])) {
+            _ if extends.is_null() => return Ok(service),
+            ("", _) => return Err(Fault::new("expected the name of a service, or a mapping with service and file")),
+            (base, "") => self.extend(services, base, origin, depth + 1)?,
+            (base, path) => {
+                let path = self.resolver(origin).local_file(path)?;
+                let file = self.reader.parse(&path, &path)?;
+                let origin = Origin { directory: &paths::parent(&path), ..origin };
+                self.extend(Services::InFile(&file), base, origin, depth + 1)?
+            }
+        };
+        merge::reset(&mut base, &resets["services"][key]);
+        merge::merge_object(&mut base, service, SERVICE);
+        Ok(base)
+    }
+
+    /// Returns one service of a file, and the resets of the last document that has it.
+    fn service_in_file<'f>(
+        &self,
+        file: &'f ComposeFile,
+        key: &str,
+        origin: Origin<'_>,
+    ) -> Result<(Json, &'f Json), Fault> {
+        let in_file = |fault: Fault| fault.in_service(key).in_file(&file.name);
+        let mut merged = Json::Null;
+        let mut resets = None;
+        self.reader.budget.charge(file.documents.len())?;
+        for document in &file.documents {
+            let Some(node) = document.root.get("services").and_then(|services| services.get(key)) else { continue };
+            let node = self.interpolate(node, origin.scope).map_err(in_file)?;
+            let mut service = Normalizer(&self.reader.budget).object(&node, SERVICE).map_err(in_file)?;
+            self.resolver(origin).service(&mut service).map_err(in_file)?;
+            merge::reset(&mut merged, &document.resets["services"][key]);
+            merge::merge_object(&mut merged, service, SERVICE);
+            resets = Some(&document.resets);
+        }
+        Ok((merged, resets.ok_or_else(|| no_service(key, &file.name))?))
+    }
+
+    /// Returns a copy of a value with its variables replaced.
+    fn interpolate(&self, node: &Node, scope: &Scope) -> Result<Node, Fault> {
+        self.reader.budget.charge(node.size())?;
+        let mut node = node.clone();
+        if self.interpolates {
+            let lookup = |name: &str| scope.get(name);
+            let mut interpolator = Interpolator::new(&lookup, &self.reader.budget);
+            interpolator.tree(&mut node)?;
+            for name in interpolator.unset {
+                self.reader.warn(format!(
+                    "the variable {name} is not set, so it is replaced by an empty text; set it, or write $$ for a plain $"
+                ));
+            }
+        }
+        Ok(node)
+    }
+
+    /// Fills in the variables that services, builds, secrets and configs name without a value.
+    fn resolve_variables(&self, tree: &mut Json, scope: &Scope) -> Result<(), Fault> {
+        let resolve = |name: &str, value: &mut Json| -> Result<(), Fault> {
+            if let Some(found) = scope.get(name).filter(|_| value.is_null()) {
+                self.reader.budget.charge(found.len())?;
+                *value = found.into();
+            }
+            Ok(())
+        };
+        for (_, service) in entries_mut(tree, "services") {
+            entries_mut(service, "environment").try_for_each(|(name, value)| resolve(name, value))?;
+            if let Some(build) = service.get_mut("build") {
+                entries_mut(build, "args").try_for_each(|(name, value)| resolve(name, value))?;
+            }
+        }
+        for section in ["secrets", "configs"] {
+            for (_, object) in entries_mut(tree, section) {
+                if let Some(name) = object["environment"].as_str().map(str::to_owned) {
+                    resolve(&name, &mut object[VARIABLE_VALUE])?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn resolver<'o>(&self, origin: Origin<'o>) -> paths::Resolver<'o>
+    where
+        'a: 'o,
+    {
+        paths::Resolver {
+            directory: origin.directory,
+            home: origin.scope.get("HOME"),
+            is_project_directory: origin.directory == self.project_directory,
+            budget: &self.reader.budget,
         }
     }
-    variables.extend(request.environment.clone());
-    Ok(variables)
 }
 
-/// Returns a service together with what it extends.
-fn extended(
-    request: &Request<'_>,
-    source: &Source,
-    part: &Part,
-    name: &str,
-    notes: &mut Notes,
-    depth: usize,
-) -> Result<Json, Stop> {
-    let refused = |reason: String| {
-        Err(Stop::Refused(
-            Fault::new(0, reason).within("extends").within(name).within("services").in_file(&source.name),
-        ))
-    };
-    let tree = &part.tree;
-    let mut service = tree["services"][name].clone();
-    let Some(extends) = service.as_object_mut().and_then(|service| service.remove("extends")) else {
-        return Ok(service);
-    };
-    if depth > DEPTH_MAX {
-        return refused(format!("more than {DEPTH_MAX} services extend each other: is it a circle?"));
-    }
-    let Some(other) = extends.as_str().or_else(|| extends["service"].as_str()) else {
-        return refused("expected the name of a service, or an object with service and file".to_owned());
-    };
-    let missing = |file: &str| refused(format!("there is no service {other} in {file}"));
-    let mut base = match extends["file"].as_str() {
-        None if tree["services"].get(other).is_none() => return missing(&source.name),
-        None => extended(request, source, part, other, notes, depth + 1)?,
-        Some(file) => {
-            let path = paths::join(&source.directory, file);
-            let content = match wanted(request, &path)? {
-                Ok(content) => content.to_vec(),
-                Err(reason) => return refused(format!("{path}: {reason}")),
-            };
-            let next = Source { directory: paths::parent(&path), name: path, content };
-            let part = load_file(request, &next, notes)?;
-            if part.tree["services"].get(other).is_none() {
-                return missing(&next.name);
-            }
-            extended(request, &next, &part, other, notes, depth + 1)?
-        }
-    };
-    part.clear(&mut base, &["services", name]);
-    let Json::Object(base) = base else { return Ok(service) };
-    Ok(merge_objects(base, service, SERVICE))
+fn no_service(key: &str, file: &str) -> Fault {
+    Fault::new(format!("there is no service {key} in {file}"))
 }

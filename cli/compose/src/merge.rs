@@ -1,192 +1,145 @@
-//! Merges files: what a later one says about a service is added to the earlier ones, by Docker's rules.
+//! Merges normalized files and services, by the rules of compose-go's `override` package.
 //!
-//! Single values replace each other, but a zero does not. Lists are joined, except for commands. Ports, mounts, secrets
-//! and configs are joined by what they publish, their target or their source, and sorted by it. A network, volume,
-//! secret or config of a later file replaces the earlier one as a whole. Source: docker/cli, `loader/merge.go`.
+//! Mappings are merged key by key, and a later scalar or command wins, even an empty one. Lists are joined; where their
+//! items have an identity, such as the target of a mount, a later item replaces the earlier one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Map, Value as Json};
+use serde_json::Value as Json;
+use shoal_protocol::spec::mount::clean_path;
 
-use crate::normalize::is_zero;
-use crate::schema::{FILE, Field, Kind};
+use crate::schema::{FILE, Field, Kind, find};
+use crate::tree::{entries, entries_mut, items, remove, text};
 
-/// A file in its one form.
-#[derive(Debug, Default)]
-pub(crate) struct Part {
-    pub(crate) tree: Json,
-    /// Keys that lead to values for which earlier files do not count.
-    pub(crate) cleared: Vec<Vec<String>>,
+/// Removes the values that a later file tags with `!reset` or `!override`; see [`crate::yaml::Document::resets`].
+pub(crate) fn reset(base: &mut Json, resets: &Json) {
+    for (key, nested) in entries(resets) {
+        if nested == true {
+            remove(base, key);
+        } else if let Some(value) = base.get_mut(key) {
+            reset(value, nested);
+        }
+    }
 }
 
-impl Part {
-    /// Removes from an earlier value what does not count. `within` are the keys that lead to that value.
-    pub(crate) fn clear(&self, earlier: &mut Json, within: &[&str]) {
-        for path in self.cleared.iter().filter(|path| path.len() > within.len()) {
-            let (start, rest) = path.split_at(within.len());
-            let (Some((last, keys)), true) = (rest.split_last(), start == within) else { continue };
-            let parent = keys.iter().try_fold(&mut *earlier, |value, key| value.get_mut(key));
-            if let Some(parent) = parent.and_then(Json::as_object_mut) {
-                parent.remove(last);
+/// Adds the objects of an included project. What the tree has already is merged over them.
+pub(crate) fn import(tree: &mut Json, mut included: Json, resets: &Json) {
+    for Field { name: section, kind, .. } in FILE {
+        let Kind::Named(fields) = kind else { continue };
+        for (key, object) in entries_mut(&mut included, section) {
+            let resets = &resets[section][key];
+            if resets == true || tree[section][key] == *object {
+                continue;
             }
+            reset(object, resets);
+            merge_object(object, tree[section][key].take(), fields);
+            tree[section][key] = object.take();
         }
     }
 }
 
-/// Adds a file to those before it.
-pub(crate) fn merge_files(base: &mut Json, part: Part) {
-    part.clear(base, &[]);
-    let over = part.tree;
-    let Json::Object(sections) = over else { return };
-    for (name, section) in sections {
-        let Some(field) = FILE.iter().find(|field| field.name == name) else { continue };
-        let (Kind::Named(fields), Json::Object(entries)) = (&field.kind, section) else { continue };
-        if !base[&name].is_object() {
-            base[&name] = Json::Object(Map::new());
-        }
-        for (key, entry) in entries {
-            let place = &mut base[&name][&key];
-            *place = match (name.as_str(), place.take()) {
-                ("services", Json::Object(old)) => merge_objects(old, entry, fields),
-                _ => entry,
-            };
+/// Merges an object with these fields over another one.
+pub(crate) fn merge_object(base: &mut Json, over: Json, fields: &[Field]) {
+    let is_merged = base.is_object() && over.is_object();
+    merge_entries(base, over, |key, old, new| match find(fields, key) {
+        Some(field) => merge_field(old, new, field),
+        None => merge_any(old, new),
+    });
+    // `docker stack` sorts the mounts of a merged service. Their order means nothing, but another one replaces tasks.
+    if is_merged && let Some(Json::Array(mounts)) = base.get_mut("volumes") {
+        mounts.sort_by(|one, other| text(&one["target"]).cmp(text(&other["target"])));
+    }
+}
+
+/// Keeps one item of a list for each identity: the last one, at the index of the first.
+pub(crate) fn deduplicate(list: &mut Json, field: &Field) {
+    let Json::Array(list) = list else { return };
+    let mut indices = BTreeMap::new();
+    for item in std::mem::take(list) {
+        match identity(&item, field).map(|identity| *indices.entry(identity).or_insert(list.len())) {
+            Some(index) if index < list.len() => list[index] = item,
+            _ => list.push(item),
         }
     }
 }
 
-/// Merges two objects with the same keys.
-pub(crate) fn merge_objects(mut base: Map<String, Json>, over: Json, fields: &[Field]) -> Json {
-    let Json::Object(mut over) = over else { return Json::Object(base) };
-    for field in fields {
-        let old = base.remove(field.name).unwrap_or_default();
-        let new = over.remove(field.name).unwrap_or_default();
-        let merged = merge(old, new, field);
-        if !merged.is_null() {
-            base.insert(field.name.to_owned(), merged);
-        }
-    }
-    for (name, new) in over {
-        let old = base.remove(&name).unwrap_or_default();
-        base.insert(name, merge_any(old, new));
-    }
-    Json::Object(base)
+fn identity(item: &Json, field: &Field) -> Option<String> {
+    let file = || item["target"].as_str().unwrap_or_else(|| text(&item["source"]));
+    Some(match field.name {
+        "volumes" => clean_path(text(&item["target"])),
+        "secrets" => file().trim_start_matches("/run/secrets/").to_owned(),
+        "configs" => clean_path(file()),
+        "env_file" => text(&item["path"]).to_owned(),
+        "ports" => format!("{} {} {:?}", item["host_ip"], item["target"], published(item)),
+        "devices" if matches!(field.kind, Kind::Devices) => text(&item["target"]).to_owned(),
+        "tmpfs" => clean_path(text(item).split(':').next()?),
+        "aliases" | "cap_add" | "cap_drop" | "dns" | "dns_opt" | "dns_search" | "expose" | "extra_hosts" | "links"
+        | "profiles" | "tags" => text(item).to_owned(),
+        _ => return None,
+    })
 }
 
-fn merge(old: Json, new: Json, field: &Field) -> Json {
-    if old.is_null() {
-        return new;
-    }
-    let key = match field.kind {
-        Kind::Ports => "published",
-        Kind::Mounts => "target",
-        Kind::Files => "source",
-        _ => "",
-    };
-    if !key.is_empty() {
-        return merge_keyed(old, new, key);
-    }
-    if new.is_null() {
-        return old;
-    }
+fn published(port: &Json) -> (u64, String) {
+    (port["published"].as_u64().unwrap_or_default(), port["protocol"].as_str().unwrap_or("tcp").to_lowercase())
+}
+
+fn merge_field(old: &mut Json, mut new: Json, field: &Field) {
+    let has_other_driver = || old["driver"].is_string() && new["driver"].is_string() && old["driver"] != new["driver"];
     match field.kind {
-        Kind::Whole if field.keeps_zero => new,
-        Kind::Text
-        | Kind::Word(_)
-        | Kind::Number
-        | Kind::Bool
-        | Kind::Whole
-        | Kind::Ratio
-        | Kind::Duration
-        | Kind::Size
-        | Kind::Bytes => {
-            if is_zero(&new, &field.kind) {
-                old
-            } else {
-                new
+        Kind::Command | Kind::HealthTest => *old = new,
+        Kind::Environment | Kind::Ulimits => merge_entries(old, new, |_, old, new| *old = new),
+        Kind::Object(_) if field.name == "logging" && has_other_driver() => *old = new,
+        Kind::Object(fields) | Kind::Shorthand(fields) => merge_object(old, new, fields),
+        Kind::Named(fields) => merge_entries(old, new, |_, old, new| merge_object(old, new, fields)),
+        Kind::DependsOn if old.is_array() != new.is_array() => {
+            for list in [&mut *old, &mut new].into_iter().filter(|value| value.is_array()) {
+                let started = serde_json::json!({"condition": "service_started", "required": true});
+                *list = items(list).map(|key| (text(key), started.clone())).collect();
             }
+            merge_any(old, new);
         }
-        // Docker's client joins the two commands of a health check, which then runs neither.
-        Kind::Command | Kind::Test => new,
-        Kind::Environment => {
-            merge_entries(old, new, |old, new| if is_empty(&new) && !is_empty(&old) { old } else { new })
-        }
-        Kind::Labels | Kind::Options | Kind::Ulimits => merge_entries(old, new, |_, new| new),
-        Kind::Networks => merge_entries(old, new, merge_attachment),
-        Kind::Object(fields) => {
-            let differ = field.name == "logging" && ![&old, &new].iter().any(|logging| logging["driver"].is_null());
-            match old {
-                Json::Object(_) if differ && old["driver"] != new["driver"] => new,
-                Json::Object(old) => merge_objects(old, new, fields),
-                _ => new,
+        Kind::Ports => {
+            // Compose keeps both uses of a published port and then fails to bind it; `docker stack` keeps the later.
+            let taken: BTreeSet<_> = items(&new).map(published).filter(|(number, _)| *number != 0).collect();
+            if let Json::Array(ports) = old {
+                ports.retain(|port| !taken.contains(&published(port)));
             }
+            merge_any(old, new);
         }
-        Kind::Texts
-        | Kind::TextsOrOne
-        | Kind::TextsOrNumbers
-        | Kind::Hosts
-        | Kind::Objects(_)
-        | Kind::Order
-        | Kind::Any => merge_any(old, new),
-        Kind::Ports
-        | Kind::Mounts
-        | Kind::Files
-        | Kind::Named(_)
-        | Kind::External
-        | Kind::Ignored
-        | Kind::Refused(_) => new,
+        // The later file lists all subnets of a network, and inherits the settings of those that it repeats.
+        Kind::Objects(_) if field.name == "config" => {
+            let earlier: BTreeMap<&str, &Json> = items(old).map(|pool| (text(&pool["subnet"]), pool)).collect();
+            for pool in new.as_array_mut().into_iter().flatten() {
+                let mut merged = earlier.get(text(&pool["subnet"])).map_or(Json::Null, |pool| (*pool).clone());
+                merge_any(&mut merged, pool.take());
+                *pool = merged;
+            }
+            *old = new;
+        }
+        _ => merge_any(old, new),
     }
 }
 
-fn is_empty(value: &Json) -> bool {
-    value.as_str().is_none_or(str::is_empty)
-}
-
-fn merge_entries(old: Json, new: Json, choose: impl Fn(Json, Json) -> Json) -> Json {
-    let (Json::Object(mut entries), Json::Object(others)) = (old, new) else { return Json::Null };
-    for (name, new) in others {
-        let merged = match entries.remove(&name) {
-            Some(old) => choose(old, new),
-            None => new,
-        };
-        entries.insert(name, merged);
-    }
-    Json::Object(entries)
-}
-
-/// Merges the settings of a service in one network. The aliases are replaced.
-fn merge_attachment(old: Json, new: Json) -> Json {
+/// Merges values that have no rule of their own.
+fn merge_any(old: &mut Json, new: Json) {
     match (old, new) {
-        (old, Json::Null) => old,
-        (Json::Object(mut old), Json::Object(mut new)) => {
-            old.remove("aliases");
-            for name in ["aliases", "ipv4_address", "ipv6_address"] {
-                old.extend(new.remove_entry(name));
-            }
-            Json::Object(old)
-        }
-        (_, new) => new,
+        (Json::Array(old), Json::Array(new)) => old.extend(new),
+        (old, new) => merge_entries(old, new, |_, old, new| merge_any(old, new)),
     }
 }
 
-fn merge_keyed(old: Json, new: Json, key: &str) -> Json {
-    let items =
-        [old, new].into_iter().filter_map(|list| if let Json::Array(items) = list { Some(items) } else { None });
-    let mut by_key: BTreeMap<(u64, String), Json> = BTreeMap::new();
-    for item in items.flatten() {
-        let place = (item[key].as_u64().unwrap_or_default(), item[key].as_str().unwrap_or_default().to_owned());
-        by_key.insert(place, item);
-    }
-    by_key.into_values().collect()
-}
-
-/// Merges values that have no rule of their own: lists are joined, mappings merged.
-fn merge_any(old: Json, new: Json) -> Json {
+/// Merges two mappings, with a function for the keys that both have. Of other values the later wins, unless it is null.
+fn merge_entries(old: &mut Json, new: Json, merge: impl Fn(&str, &mut Json, Json)) {
     match (old, new) {
-        (Json::Array(mut old), Json::Array(new)) => {
-            old.extend(new);
-            Json::Array(old)
+        (Json::Object(old), Json::Object(new)) => {
+            for (key, value) in new {
+                match old.get_mut(&key) {
+                    Some(earlier) => merge(&key, earlier, value),
+                    None => _ = old.insert(key, value),
+                }
+            }
         }
-        (old @ Json::Object(_), new @ Json::Object(_)) => merge_entries(old, new, merge_any),
-        (_, new) => new,
+        (_, Json::Null) => {}
+        (old, new) => *old = new,
     }
 }

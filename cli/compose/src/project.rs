@@ -1,202 +1,269 @@
-//! Reads the files of a stack one by one, with the files that they refer to, and merges them.
+//! A Compose project: finds its files, variables and name, and applies profiles to the merged files. Source: compose-go,
+//! `cli/options.go`, `types/project.go`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
-use serde_json::{Map, Value as Json, json};
+use serde_json::{Value as Json, json};
+use shoal_protocol::words::{self, Dialect};
 
-use crate::error::{ComposeError, Fault, Stop};
-use crate::interpolate::Variables;
-use crate::merge::{Part, merge_files};
-use crate::normalize::Notes;
-use crate::paths;
-use crate::schema::{DEPRECATED, FILE, Kind, UNSUPPORTED};
-use crate::yaml::{Node, Value};
-use crate::{Request, Source, env_file, load, order, reader, yaml};
+use crate::error::{ComposeError, Fault};
+use crate::interpolate::{Interpolator, Variables};
+use crate::legacy::Legacy;
+use crate::load::{Loader, Origin, Scope};
+use crate::reader::{ComposeFile, ReadFile, Reader, STDIN};
+use crate::tree::{entries, entries_mut, remove, texts};
+use crate::{budget, dotenv, env_file, normalize, paths, schema, yaml};
 
-/// The merged files in their one form.
-#[derive(Debug)]
-pub(crate) struct Loaded {
+/// The default names of a Compose file, by preference.
+const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+/// The default names of the file that is merged over it.
+const OVERRIDE_FILES: [&str; 4] =
+    ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
+const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
+
+/// What to read. Paths may be relative to the working directory.
+#[derive(Clone, Copy)]
+pub struct Request<'a> {
+    /// The Compose files, of which later ones win. Empty means `COMPOSE_FILE`, or else the default names.
+    pub files: &'a [String],
+    /// Files with variables. Empty means `COMPOSE_ENV_FILES`, or else `.env`.
+    pub env_files: &'a [String],
+    /// The active profiles. Empty means `COMPOSE_PROFILES`.
+    pub profiles: &'a [String],
+    /// Name of the stack. `None` means `COMPOSE_PROJECT_NAME`, or `name` in the files, or the directory's name.
+    pub name: Option<&'a str>,
+    /// The directory that paths in the files are relative to. `None` means that of the first file.
+    pub project_directory: Option<&'a str>,
+    /// Absolute path of the working directory.
+    pub working_directory: &'a str,
+    /// The user's environment variables.
+    pub environment: &'a BTreeMap<String, String>,
+    /// False to leave variables in the files as they are.
+    pub interpolates: bool,
+    /// Reads a file.
+    pub read_file: ReadFile<'a>,
+}
+
+/// The merged files.
+pub(crate) struct Project {
+    pub(crate) name: String,
+    pub(crate) directory: String,
+    /// The normalized tree, with the services of active profiles only.
     pub(crate) tree: Json,
-    pub(crate) notes: Notes,
-    /// The user's variables with those of `.env`.
-    pub(crate) environment: BTreeMap<String, String>,
+    /// The services of inactive profiles, by key.
+    pub(crate) inactive: Json,
+    /// How `docker stack` reads each service, by key.
+    pub(crate) legacy: BTreeMap<String, Legacy>,
 }
 
-/// Reads all files of a request.
-pub(crate) fn load(request: &Request<'_>) -> Result<Loaded, Stop> {
-    let mut notes = Notes::default();
-    let mut tree: Option<Json> = None;
-    // As `docker compose` does; `docker stack` only knows the user's own variables.
-    let directory = request.sources.first().map_or("/", |source| source.directory.as_str());
-    let environment = load::environment(request, directory, Vec::new())?;
-    let request = Request { environment: &environment, ..*request };
-    for source in request.sources {
-        let next = load::load(&request, source, &mut notes, 0)?;
-        match &mut tree {
-            None => tree = Some(next.tree),
-            Some(tree) => merge_files(tree, next),
-        }
+/// Reads the project of a request.
+pub(crate) fn load(reader: &Reader<'_>, request: &Request<'_>) -> Result<Project, ComposeError> {
+    // `.env` may name the Compose files, and their directory may have another `.env`.
+    let mut variables = request.environment.clone();
+    let start = project_directory(request, request.files);
+    read_env_files(reader, request, &start, &mut variables)?;
+    let names = file_names(reader, request, &start, &variables)?;
+    let directory = project_directory(request, &names);
+    if directory != start {
+        read_env_files(reader, request, &directory, &mut variables)?;
     }
-    let tree = tree.ok_or_else(|| Fault::new(0, "specify a Compose file (with --compose-file)").in_file(""))?;
-    let tree = in_profiles(tree, &environment);
-    notes.warnings.extend(order::unknown(&tree));
-    notes.warnings.extend(restarted(&tree));
-    Ok(Loaded { tree, notes, environment })
-}
-
-/// Returns a warning for each service that restarts although it should not.
-fn restarted(tree: &Json) -> Vec<String> {
-    let services = tree["services"].as_object().into_iter().flatten();
-    let refused = services.filter(|(name, service)| {
-        let has_policy = service["deploy"].get("restart_policy").is_some();
-        service["restart"] == "no" && !has_policy && !order::has_to_complete(tree, name)
-    });
-    let warning = "ignoring restart: no, so it restarts; use deploy: {restart_policy: {condition: none}}";
-    refused.map(|(name, _)| format!("{name}: {warning}")).collect()
-}
-
-/// Leaves out the services whose profiles are not in the variable `COMPOSE_PROFILES`. Source: compose-spec, "Profiles".
-fn in_profiles(mut tree: Json, environment: &BTreeMap<String, String>) -> Json {
-    let active: Vec<&str> = environment.get("COMPOSE_PROFILES").map_or(Vec::new(), |names| names.split(',').collect());
-    let is_active = |name: &str| active.iter().any(|active| [name, "*"].contains(&active.trim()));
-    if let Some(services) = tree.get_mut("services").and_then(Json::as_object_mut) {
-        services.retain(|_, service| {
-            let mut profiles = service["profiles"].as_array().into_iter().flatten().filter_map(Json::as_str).peekable();
-            profiles.peek().is_none() || profiles.any(is_active)
-        });
-    }
-    tree
-}
-
-/// Reads a file by itself.
-pub(crate) fn load_file(request: &Request<'_>, source: &Source, notes: &mut Notes) -> Result<Part, Stop> {
-    let at = |fault: Fault| fault.in_file(&source.name);
-    let text = reader::decode(&source.content).map_err(at)?;
-    let yaml::Document { mut root, cleared } = yaml::read(&text).map_err(at)?;
-    if !matches!(root.value, Value::Map(_)) {
-        return Err(Fault::new(0, "top-level object must be a mapping").in_file(&source.name).into());
-    }
-    if request.fills_variables {
-        let mut variables = Variables { known: request.environment, missing: std::collections::BTreeSet::new() };
-        variables.fill(&mut root).map_err(at)?;
-        for name in variables.missing {
-            notes.warnings.insert(format!("the variable {name} is not set, so it is replaced by an empty text"));
-        }
-    }
-    note_services(&root, notes);
-    let mut tree = notes.shape(&root, &Kind::Object(FILE)).map_err(at)?;
-    for (name, service) in entries(&mut tree, "services") {
-        let within = |fault: Fault| fault.within(name).within("services").in_file(&source.name);
-        environment(request, source, service, &within)?;
-        mounts(request, source, service).map_err(within)?;
-    }
-    for section in ["networks", "volumes", "secrets", "configs"] {
-        for (name, object) in entries(&mut tree, section) {
-            let within = |fault: Fault| fault.within(name).within(section).in_file(&source.name);
-            external(section, name, object).map_err(within)?;
-            let is_file = ["secrets", "configs"].contains(&section) && object.get("external").is_none();
-            if is_file && let Some(file) = object.get("file").and_then(Json::as_str) {
-                object.insert("file".to_owned(), paths::join(&source.directory, file).into());
-            }
-        }
-    }
-    Ok(Part { tree, cleared })
-}
-
-/// Returns the objects of a section. An empty object replaces a missing one.
-fn entries<'a>(tree: &'a mut Json, section: &str) -> impl Iterator<Item = (&'a String, &'a mut Map<String, Json>)> {
-    let section = tree.get_mut(section).and_then(Json::as_object_mut);
-    section.into_iter().flatten().filter_map(|(name, object)| Some((name, object.as_object_mut()?)))
-}
-
-/// Notes the keys of services that have no effect, by the words of the file.
-fn note_services(root: &Node, notes: &mut Notes) {
-    let Value::Map(sections) = &root.value else { return };
-    let Some(Value::Map(services)) = sections.get("services").map(|node| &node.value) else { return };
-    for service in services.values() {
-        let Value::Map(keys) = &service.value else { continue };
-        notes.ignored.extend(UNSUPPORTED.iter().filter(|key| keys.contains_key(**key)).map(|key| (*key).to_owned()));
-        for (key, reason) in DEPRECATED.iter().filter(|(key, _)| keys.contains_key(*key)) {
-            notes.warnings.insert(format!("ignoring {key}: {reason}"));
-        }
-    }
-}
-
-/// Adds the variables of `env_file` to those of a service. Names without a value take it from the user's environment,
-/// and so do empty values. Source: docker/cli, `resolveEnvironment`.
-fn environment(
-    request: &Request<'_>,
-    source: &Source,
-    service: &mut Map<String, Json>,
-    within: &dyn Fn(Fault) -> ComposeError,
-) -> Result<(), Stop> {
-    let mut all: BTreeMap<String, Option<String>> = BTreeMap::new();
-    let resolve = |name: &str, value: Option<String>| match (value.as_deref(), request.environment.get(name)) {
-        (None | Some(""), Some(own)) => Some(own.clone()),
-        _ => value,
+    let parse = |name: &String| match name.as_str() {
+        STDIN => reader.parse(STDIN, "stdin"),
+        name => reader.parse(&paths::join(request.working_directory, name), name),
     };
-    let files = env_file::listed(service.get("env_file")).map_err(|fault| within(fault.within("env_file")))?;
-    for file in &files {
-        let path = paths::join(&source.directory, &file.path);
-        let content = match request.contents.get(&path).ok_or_else(|| Stop::Wanted(path.clone()))? {
-            Ok(content) => content,
-            Err(unread) if unread.is_missing && !file.is_required => continue,
-            Err(reason) => return Err(within(Fault::new(0, format!("{path}: {reason}")).within("env_file")).into()),
-        };
-        let lines = env_file::read(content, request.environment);
-        let lines = lines.map_err(|fault| Fault { path: String::new(), ..fault }.in_file(&path))?;
-        for (name, value) in lines {
-            let value = resolve(&name, Some(value));
-            all.insert(name, value);
-        }
+    let files = names.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+    if let Some(empty) = files.first().filter(|_| files.iter().all(|file| file.documents.is_empty())) {
+        return Err(Fault::new("top-level object must be a mapping").in_file(&empty.name).into());
     }
-    if !files.is_empty() {
-        service.insert("env_file".to_owned(), files.into_iter().map(|file| Json::from(file.path)).collect());
+    let name = project_name(reader, request, &files, &directory, &variables)?;
+    // Unlike Compose, a name on the command line does not replace the user's variable: volumes may be named after it.
+    let variable = variables.entry(PROJECT_NAME.to_owned()).or_default();
+    if variable.is_empty() {
+        variable.clone_from(&name);
     }
-    if let Some(Json::Object(own)) = service.remove("environment") {
-        for (name, value) in own {
-            let value = resolve(&name, value.as_str().map(str::to_owned));
-            all.insert(name, value);
-        }
+    let profiles = flag_or_variable(request.profiles, variables.get("COMPOSE_PROFILES"), ",");
+    let scope = Scope::root(variables);
+    let origin = Origin { directory: &directory, scope: &scope };
+    let mut tree = Loader::new(reader, &directory, request.interpolates).load(&files, origin, 0)?;
+    normalize::finish(&mut tree, schema::FILE);
+    name_external_objects(&mut tree)?;
+    if tree.get("name").is_some() && request.interpolates {
+        tree["name"] = json!(name);
     }
-    if !all.is_empty() {
-        service.insert("environment".to_owned(), json!(all));
+    let inactive = remove_inactive(&mut tree, &profiles);
+    let mut legacy = BTreeMap::new();
+    for (key, service) in entries_mut(&mut tree, "services") {
+        let in_service = |fault: Fault| fault.in_service(key);
+        let environment = env_file::apply(reader, service, &directory, &|name| scope.get(name)).map_err(in_service)?;
+        let entrypoint = split_command(reader, key, service, "entrypoint").map_err(in_service)?;
+        let command = split_command(reader, key, service, "command").map_err(in_service)?;
+        legacy.insert(key.clone(), Legacy { environment, entrypoint, command, ..Legacy::default() });
+    }
+    Ok(Project { name, directory, tree, inactive, legacy })
+}
+
+fn project_directory(request: &Request<'_>, files: &[String]) -> String {
+    let absolute = |path: &str| paths::join(request.working_directory, path);
+    match (request.project_directory, files.first().filter(|name| *name != STDIN)) {
+        (Some(directory), _) => paths::join(&absolute(directory), "."),
+        (None, Some(file)) => paths::parent(&absolute(file)),
+        (None, None) => request.working_directory.to_owned(),
+    }
+}
+
+/// Returns the values of a flag, or else those that a variable lists.
+fn flag_or_variable(flag: &[String], variable: Option<&String>, separator: &str) -> Vec<String> {
+    let listed = variable.into_iter().flat_map(|list| list.split(separator)).map(str::trim);
+    if flag.is_empty() { listed.filter(|item| !item.is_empty()).map(str::to_owned).collect() } else { flag.to_vec() }
+}
+
+/// Adds the variables of `.env`, or of the files that replace it. Variables that are set keep their value.
+fn read_env_files(
+    reader: &Reader<'_>,
+    request: &Request<'_>,
+    directory: &str,
+    variables: &mut Variables,
+) -> Result<(), Fault> {
+    let mut files = flag_or_variable(request.env_files, request.environment.get("COMPOSE_ENV_FILES"), ",");
+    let disable = request.environment.get("COMPOSE_DISABLE_ENV_FILE");
+    if files.is_empty() && !disable.is_some_and(|value| value == "1" || value.eq_ignore_ascii_case("true")) {
+        files.extend(dotenv::default_file(reader, directory)?);
+    }
+    let mut added = Variables::new();
+    for file in files {
+        let path = paths::join(request.working_directory, &file);
+        dotenv::read(reader, &path, &|name| variables.get(name).map(String::as_str), &mut added)?;
+    }
+    for (name, value) in added {
+        variables.entry(name).or_insert(value);
     }
     Ok(())
 }
 
-/// Makes the sources of bind mounts absolute.
-fn mounts(request: &Request<'_>, source: &Source, service: &mut Map<String, Json>) -> Result<(), Fault> {
-    let mounts = service.get_mut("volumes").and_then(Json::as_array_mut);
-    for (place, mount) in mounts.into_iter().flatten().enumerate() {
-        if mount["type"] != "bind" {
-            continue;
+/// Returns the Compose files that the user names, or else those with default names in the nearest directory.
+fn file_names(
+    reader: &Reader<'_>,
+    request: &Request<'_>,
+    start: &str,
+    variables: &Variables,
+) -> Result<Vec<String>, ComposeError> {
+    let separator = variables.get("COMPOSE_PATH_SEPARATOR").filter(|text| !text.is_empty());
+    let named = flag_or_variable(request.files, variables.get("COMPOSE_FILE"), separator.map_or(":", String::as_str));
+    if !named.is_empty() {
+        return Ok(named);
+    }
+    let mut directory = start.to_owned();
+    loop {
+        if let Some(file) = first_existing(reader, &directory, &DEFAULT_FILES)? {
+            return Ok([file].into_iter().chain(first_existing(reader, &directory, &OVERRIDE_FILES)?).collect());
         }
-        let path = mount["source"].as_str().unwrap_or_default();
-        if path.is_empty() {
-            return Err(Fault::new(0, "a bind mount needs a source").at(place).within("volumes"));
+        if directory == "/" {
+            return Err(ComposeError::NoFile);
         }
-        let home = request.environment.get("HOME").filter(|_| path == "~" || path.starts_with("~/"));
-        let path = home.map_or_else(|| path.to_owned(), |home| path.replacen('~', home, 1));
-        mount["source"] = paths::join(&source.directory, &path).into();
+        directory = paths::parent(&directory);
+    }
+}
+
+fn first_existing(reader: &Reader<'_>, directory: &str, names: &[&str]) -> Result<Option<String>, Fault> {
+    let mut first = None;
+    for name in names {
+        let path = paths::join(directory, name);
+        match (reader.exists(&path)?, &first) {
+            (false, _) => {}
+            (true, None) => first = Some(path),
+            (true, Some(first)) => reader.warn(format!("using {first} and not {name}; remove one, or choose with -c")),
+        }
+    }
+    Ok(first)
+}
+
+fn project_name(
+    reader: &Reader<'_>,
+    request: &Request<'_>,
+    files: &[Rc<ComposeFile>],
+    directory: &str,
+    variables: &Variables,
+) -> Result<String, Fault> {
+    if let Some(name) = request.name {
+        return Ok(name.to_owned());
+    }
+    let lookup = |name: &str| variables.get(name).map(String::as_str);
+    let mut documents = files.iter().flat_map(|file| &file.documents).rev();
+    let mut written =
+        documents.find_map(|document| yaml::as_text(&document.root.get("name")?.value)).unwrap_or_default();
+    if request.interpolates {
+        written = Interpolator::new(&lookup, &reader.budget).text(&written).map_err(|fault| fault.within("name"))?;
+    }
+    let sanitize = |name: &str| {
+        let name = name.to_lowercase().replace(|char: char| !char.is_ascii_alphanumeric() && !"_-".contains(char), "");
+        name.trim_start_matches(['_', '-']).to_owned()
+    };
+    let candidates = [lookup(PROJECT_NAME), Some(&written), directory.rsplit('/').next()];
+    Ok(candidates.into_iter().flatten().map(sanitize).find(|name| !name.is_empty()).unwrap_or_default())
+}
+
+/// Gives each external object its `name`: its key, or the name in the older form `external: {name: …}`.
+fn name_external_objects(tree: &mut Json) -> Result<(), Fault> {
+    for section in ["networks", "volumes", "secrets", "configs"] {
+        for (key, object) in entries_mut(tree, section).filter(|(_, object)| !object["external"].is_null()) {
+            let refuse = |reason: &str| Err(Fault::new(reason).within(key).within(section));
+            let setting = ["driver", "driver_opts", "labels"].into_iter().find(|setting| !object[setting].is_null());
+            if let Some(setting) = setting.filter(|_| section == "volumes") {
+                return refuse(&format!("an external volume keeps its own {setting}: remove that key, or external"));
+            }
+            object["name"] = match (object["external"].as_str(), object["name"].as_str()) {
+                (Some(old), Some(name)) if old != name => {
+                    return refuse("external.name and name conflict: only use name");
+                }
+                (old, name) => json!(old.or(name).unwrap_or(key)),
+            };
+            object["external"] = true.into();
+        }
     }
     Ok(())
 }
 
-/// Brings the older form `external: {name: …}` into the newer one, and names what is external.
-fn external(section: &str, name: &str, object: &mut Map<String, Json>) -> Result<(), Fault> {
-    let Some(external) = object.get("external").cloned() else { return Ok(()) };
-    for key in ["driver", "driver_opts", "labels"] {
-        if section == "volumes" && object.contains_key(key) {
-            return Err(Fault::new(0, format!("an external volume keeps its own {key}: remove that key, or external")));
-        }
+/// Removes the services whose profiles are all inactive, and returns them.
+fn remove_inactive(tree: &mut Json, active: &[String]) -> Json {
+    let active: BTreeSet<&str> = active.iter().map(String::as_str).collect();
+    let is_active = |profiles: &Json| {
+        profiles.is_null() || active.contains("*") || texts(profiles).any(|profile| active.contains(profile))
+    };
+    let inactive = entries(&tree["services"]).filter(|(_, service)| !is_active(&service["profiles"]));
+    let keys: Vec<String> = inactive.map(|(key, _)| key.to_owned()).collect();
+    keys.iter().map(|key| (key, remove(&mut tree["services"], key))).collect()
+}
+
+/// Splits a `command` or `entrypoint` that is written as one text. Returns the words that `docker stack` finds in it.
+fn split_command(
+    reader: &Reader<'_>,
+    key: &str,
+    service: &mut Json,
+    field: &str,
+) -> Result<Option<Vec<String>>, Fault> {
+    let Some(line) = service[field].as_str() else { return Ok(None) };
+    reader.budget.charge(line.split_whitespace().count() * budget::VALUE_BYTES)?;
+    let legacy = words::parse(line, Dialect::Stack);
+    let split = words::parse(line, Dialect::Compose).or_else(|_| legacy.clone());
+    let split = split.map_err(|reason| Fault::new(reason).within(field))?;
+    let warn = |text: &str| reader.warn(format!("{key}: {field} {text}"));
+    if let Some(operator) = split.operator {
+        warn(&format!(
+            "has '{operator}', but no shell runs it: the program gets all words, while docker compose drops the rest; \
+             use sh -c '...', or put the word in quotes"
+        ));
     }
-    match (external.as_str(), object.contains_key("name")) {
-        (Some(_), true) => return Err(Fault::new(0, "external.name and name conflict: only use name")),
-        (Some(old), false) => _ = object.insert("name".to_owned(), old.into()),
-        (None, false) => _ = object.insert("name".to_owned(), name.into()),
-        (None, true) => {}
+    if split.has_comment {
+        warn(
+            "has a comment after '#', which is dropped, while docker compose passes it on; remove it, or put it in quotes",
+        );
     }
-    object.insert("external".to_owned(), true.into());
-    Ok(())
+    if line.contains(yaml::NO_BREAK_SPACE) {
+        warn(
+            "has a no-break space (U+00A0), which does not separate words; type a space, or write the words as a list",
+        );
+    }
+    service[field] = json!(split.words);
+    Ok(legacy.ok().map(|legacy| legacy.words))
 }

@@ -1,24 +1,26 @@
-//! The keys of Compose files, in the order in which Docker's client prints them.
+//! The schema of Compose files: their keys, in the order in which Docker's client prints them.
 //!
 //! Source: docker/cli, `config_schema_v3.13.json` and `compose/types`; the rest of the keys is from compose-spec,
 //! `schema/compose-spec.json`.
 
 use Kind::{
-    Any, Bool, Bytes, Command, Duration, Environment, External, Files, Hosts, Ignored, Labels, Mounts, Named, Networks,
-    Number, Object, Objects, Options, Order, Ports, Ratio, Refused, Size, Test, Text, Texts, TextsOrNumbers,
-    TextsOrOne, Ulimits, Whole, Word,
+    Any, Bool, Bytes, Command, DependsOn, Devices, Duration, Environment, External, FileMode, HealthTest, Hosts,
+    Integer, Labels, Mounts, Named, Networks, Object, Objects, OneOf, Options, Ports, Ratio, Shorthand, Shorthands,
+    Size, Text, TextOrNumber, Texts, TextsOrNumbers, TextsOrOne, Ulimits,
 };
 
-/// What is expected under a key, and thereby the forms that it may have.
+/// The type of a value, which decides the forms in which it may be written.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Kind {
     Text,
     /// One of these texts.
-    Word(&'static [&'static str]),
+    OneOf(&'static [&'static str]),
     /// A text that may also be written as a number.
-    Number,
+    TextOrNumber,
     Bool,
-    Whole,
+    Integer,
+    /// Permission bits, which are octal when written as a text.
+    FileMode,
     Ratio,
     Duration,
     Size,
@@ -30,7 +32,7 @@ pub(crate) enum Kind {
     /// Words, or a text that is split as a shell does.
     Command,
     /// Words, or a command for the container's shell.
-    Test,
+    HealthTest,
     /// `NAME=VALUE` as a list or a mapping.
     Labels,
     /// Same, but a name without a value takes that of the environment.
@@ -40,14 +42,13 @@ pub(crate) enum Kind {
     Hosts,
     Ports,
     Mounts,
-    /// Secrets or configs of a service.
-    Files,
+    Devices,
     Networks,
     Ulimits,
     /// `true`, or the older form with a name.
     External,
     /// A service's `depends_on`.
-    Order,
+    DependsOn,
     Object(&'static [Field]),
     /// A list of objects.
     Objects(&'static [Field]),
@@ -55,9 +56,41 @@ pub(crate) enum Kind {
     Named(&'static [Field]),
     /// Anything, kept as it is.
     Any,
-    /// Has no effect in a cluster, so a warning names it.
-    Ignored,
-    /// Would be missed, so the file is refused with this reason.
+    /// An object, or a text that is the value of its first field.
+    Shorthand(&'static [Field]),
+    /// One of those, or a list of them.
+    Shorthands(&'static [Field]),
+}
+
+impl Kind {
+    /// Returns the fields of the objects that a value consists of.
+    pub(crate) fn fields(&self) -> &'static [Field] {
+        match self {
+            Object(fields) | Objects(fields) | Named(fields) | Shorthand(fields) | Shorthands(fields) => fields,
+            DependsOn => DEPENDENCY,
+            Devices => DEVICE,
+            Mounts => MOUNT,
+            Networks => ATTACHMENT,
+            Ports => PORT,
+            Ulimits => ULIMIT,
+            _ => &[],
+        }
+    }
+
+    /// Returns true for a mapping from the user's names to objects.
+    pub(crate) fn is_keyed(&self) -> bool {
+        matches!(self, Named(_) | DependsOn | Networks | Ulimits)
+    }
+}
+
+/// What a deployment does with a key.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Support {
+    /// The key works, or a cluster has no need for it.
+    Supported,
+    /// The key has no effect, and a warning gives this remedy.
+    Ignored(&'static str),
+    /// The file is refused with this remedy.
     Refused(&'static str),
 }
 
@@ -66,134 +99,154 @@ pub(crate) enum Kind {
 pub(crate) struct Field {
     pub(crate) name: &'static str,
     pub(crate) kind: Kind,
-    /// True if zero says something else than a missing value.
+    /// True if a zero or empty value differs from a missing one.
     pub(crate) keeps_zero: bool,
+    pub(crate) support: Support,
+}
+
+pub(crate) fn find<'a>(fields: &'a [Field], name: &str) -> Option<&'a Field> {
+    fields.iter().find(|field| field.name == name)
 }
 
 const fn field(name: &'static str, kind: Kind) -> Field {
-    Field { name, kind, keeps_zero: false }
+    Field { name, kind, keeps_zero: false, support: Support::Supported }
 }
 
-const fn kept(name: &'static str, kind: Kind) -> Field {
-    Field { name, kind, keeps_zero: true }
+const fn with_zero(name: &'static str, kind: Kind) -> Field {
+    Field { keeps_zero: true, ..field(name, kind) }
+}
+
+const fn ignored(name: &'static str, kind: Kind, remedy: &'static str) -> Field {
+    Field { support: Support::Ignored(remedy), ..field(name, kind) }
+}
+
+const fn refused(name: &'static str, remedy: &'static str) -> Field {
+    Field { support: Support::Refused(remedy), ..field(name, Any) }
 }
 
 /// A whole file.
 pub(crate) const FILE: &[Field] = &[
-    field("version", Any),
+    field("version", TextOrNumber),
     field("services", Named(SERVICE)),
     field("networks", Named(NETWORK)),
     field("volumes", Named(VOLUME)),
     field("secrets", Named(FILE_OBJECT)),
     field("configs", Named(FILE_OBJECT)),
     field("name", Any),
-    field("include", Any),
-    field("models", Refused("language models are not run by a cluster: leave them out")),
+    field("include", Shorthands(INCLUDE)),
+    field("models", Any),
 ];
 
+const INCLUDE: &[Field] = &[field("path", TextsOrOne), field("env_file", TextsOrOne), field("project_directory", Text)];
+
 const RESOURCES: &str = "set limits with deploy.resources";
+const LIMITS_ONLY: &str = "only CPUs, memory and processes can be limited; use deploy.resources, and remove the key";
+const NAMESPACES: &str = "tasks have namespaces of their own; remove the key, or start the container with docker run";
+const ADDRESSES: &str = "the cluster assigns addresses; call the service by its name, and remove the key";
+const INTERFACES: &str = "the cluster names and orders a task's interfaces; remove the key";
 
 /// A service of a file.
 pub(crate) const SERVICE: &[Field] = &[
-    field("build", Object(BUILD)),
+    with_zero("build", Shorthand(BUILD)),
     field("cap_add", Texts),
     field("cap_drop", Texts),
-    field("cgroupns_mode", Text),
-    field("cgroup_parent", Text),
-    field("command", Command),
-    field("configs", Files),
+    ignored("cgroupns_mode", Text, NAMESPACES),
+    ignored("cgroup_parent", Text, LIMITS_ONLY),
+    with_zero("command", Command),
+    field("configs", Shorthands(REFERENCE)),
     field("container_name", Text),
     field("credential_spec", Object(CREDENTIALS)),
-    field("depends_on", Order),
+    field("depends_on", DependsOn),
     field("deploy", Object(DEPLOY)),
-    field("devices", Any),
+    field("devices", Devices),
     field("dns", TextsOrOne),
     field("dns_search", TextsOrOne),
-    field("domainname", Text),
-    field("entrypoint", Command),
+    ignored("domainname", Text, "write the full name as hostname"),
+    with_zero("entrypoint", Command),
     field("environment", Environment),
-    field("env_file", Any),
+    field("env_file", Shorthands(ENV_FILE)),
     field("expose", TextsOrNumbers),
-    field("external_links", Texts),
+    ignored("external_links", Texts, "join the network of the other service, and call it by its name"),
     field("extra_hosts", Hosts),
     field("hostname", Text),
-    kept("healthcheck", Object(HEALTHCHECK)),
+    with_zero("healthcheck", Object(HEALTHCHECK)),
     field("image", Text),
-    kept("init", Bool),
-    field("ipc", Text),
+    with_zero("init", Bool),
+    ignored("ipc", Text, NAMESPACES),
     field("isolation", Text),
     field("labels", Labels),
     field("links", Texts),
-    kept("logging", Object(LOGGING)),
-    field("mac_address", Text),
+    with_zero("logging", Object(LOGGING)),
+    ignored("mac_address", Text, ADDRESSES),
     field("network_mode", Text),
     field("networks", Networks),
-    field("pid", Text),
+    ignored("pid", Text, NAMESPACES),
     field("ports", Ports),
     field("privileged", Bool),
     field("read_only", Bool),
     field("restart", Text),
-    field("secrets", Files),
+    field("secrets", Shorthands(REFERENCE)),
     field("security_opt", Texts),
-    field("shm_size", Number),
+    field("shm_size", TextOrNumber),
     field("stdin_open", Bool),
-    kept("stop_grace_period", Duration),
+    with_zero("stop_grace_period", Duration),
     field("stop_signal", Text),
     field("sysctls", Labels),
     field("tmpfs", TextsOrOne),
     field("tty", Bool),
     field("ulimits", Ulimits),
     field("user", Text),
-    field("userns_mode", Text),
+    ignored("userns_mode", Text, "tasks have the users of their node; remove the key"),
     field("volumes", Mounts),
     field("working_dir", Text),
     // Docker's client does not know those below, or refuses them.
-    field("cpus", Number),
+    field("cpus", TextOrNumber),
     field("dns_opt", Texts),
     field("group_add", TextsOrNumbers),
     field("mem_limit", Size),
     field("mem_reservation", Size),
-    field("pids_limit", Whole),
-    kept("scale", Whole),
+    field("pids_limit", Integer),
+    with_zero("scale", Integer),
     field("profiles", Texts),
-    field("extends", Any),
-    field("label_file", Ignored),
-    field("oom_score_adj", Ignored),
-    field("annotations", Ignored),
-    field("attach", Ignored),
-    field("blkio_config", Ignored),
-    field("cgroup", Ignored),
-    field("cpu_count", Ignored),
-    field("cpu_percent", Ignored),
-    field("cpu_period", Ignored),
-    field("cpu_rt_period", Ignored),
-    field("cpu_rt_runtime", Ignored),
-    field("develop", Ignored),
-    field("device_cgroup_rules", Ignored),
-    field("mem_swappiness", Ignored),
-    field("oom_kill_disable", Ignored),
-    field("platform", Ignored),
-    field("pull_policy", Ignored),
-    field("pull_refresh_after", Ignored),
-    field("runtime", Ignored),
-    field("storage_opt", Ignored),
-    field("uts", Ignored),
-    field("cpu_shares", Ignored),
-    field("memswap_limit", Ignored),
-    field("cpu_quota", Refused(RESOURCES)),
-    field("cpuset", Refused(RESOURCES)),
-    field("gpus", Refused("reserve them with deploy.resources.reservations.generic_resources")),
-    field("models", Refused("language models are not run by a cluster: leave them out")),
-    field("provider", Refused("a cluster only runs containers: give the service an image")),
-    field("post_start", Refused("a cluster runs no hooks: put the command into the image's entrypoint")),
-    field("pre_start", Refused("a cluster runs no hooks: put the command into the image's entrypoint")),
-    field("pre_stop", Refused("a cluster runs no hooks: handle the stop signal in the program")),
-    field("use_api_socket", Refused("mount the socket with volumes")),
-    field("volume_driver", Refused("define the volume under the top-level volumes, and name its driver there")),
-    field("volumes_from", Refused("define a volume under the top-level volumes, and mount it in both services")),
+    field("extends", Shorthand(&[field("service", Text), field("file", Text)])),
+    field("label_file", TextsOrOne),
+    field("oom_score_adj", Integer),
+    ignored("annotations", Labels, "use labels"),
+    field("attach", Any),
+    ignored("blkio_config", Any, LIMITS_ONLY),
+    ignored("cgroup", Any, NAMESPACES),
+    ignored("cpu_count", Any, LIMITS_ONLY),
+    ignored("cpu_percent", Any, LIMITS_ONLY),
+    field("cpu_period", Integer),
+    ignored("cpu_rt_period", Any, LIMITS_ONLY),
+    ignored("cpu_rt_runtime", Any, LIMITS_ONLY),
+    field("develop", Any),
+    ignored("device_cgroup_rules", Any, "list the devices under devices"),
+    ignored("mem_swappiness", Any, LIMITS_ONLY),
+    ignored("oom_kill_disable", Any, LIMITS_ONLY),
+    field("platform", Text),
+    field("pull_policy", Text),
+    field("pull_refresh_after", Any),
+    ignored("runtime", Any, "tasks have the default runtime of their node; set it there, and remove the key"),
+    ignored("storage_opt", Any, LIMITS_ONLY),
+    ignored("uts", Any, NAMESPACES),
+    ignored("cpu_shares", Any, LIMITS_ONLY),
+    ignored("memswap_limit", Any, LIMITS_ONLY),
+    field("cpu_quota", Integer),
+    refused("cpuset", RESOURCES),
+    refused("gpus", "reserve them with deploy.resources.reservations.generic_resources"),
+    refused("models", "language models are not run by a cluster: leave them out"),
+    refused("provider", "a cluster only runs containers: give the service an image"),
+    refused("post_start", "a cluster runs no hooks: put the command into the image's entrypoint"),
+    refused("pre_start", "a cluster runs no hooks: put the command into the image's entrypoint"),
+    refused("pre_stop", "a cluster runs no hooks: handle the stop signal in the program"),
+    refused("use_api_socket", "mount the socket with volumes"),
+    refused("volume_driver", "define the volume under the top-level volumes, and name its driver there"),
+    refused("volumes_from", "define a volume under the top-level volumes, and mount it in both services"),
 ];
 
-const BUILD: &[Field] = &[
+/// The `build` section. Other keys are kept unchecked, since they only matter to a build.
+pub(crate) const BUILD: &[Field] = &[
     field("context", Text),
     field("dockerfile", Text),
     field("args", Environment),
@@ -202,17 +255,36 @@ const BUILD: &[Field] = &[
     field("extra_hosts", Hosts),
     field("network", Text),
     field("target", Text),
+    field("additional_contexts", Labels),
+    field("dockerfile_inline", Text),
+    field("no_cache", Bool),
+    field("platforms", Texts),
+    field("pull", Bool),
+    field("secrets", Shorthands(REFERENCE)),
+    field("ssh", Labels),
+    field("tags", Texts),
 ];
+
+const ENV_FILE: &[Field] = &[field("path", Text), with_zero("required", Bool), field("format", OneOf(&["raw"]))];
+
+const DEPENDENCY: &[Field] = &[
+    field("condition", OneOf(&["service_started", "service_healthy", "service_completed_successfully"])),
+    with_zero("required", Bool),
+    field("restart", Bool),
+];
+
+/// The long form of a device.
+pub(crate) const DEVICE: &[Field] = &[field("source", Text), field("target", Text), field("permissions", Text)];
 
 const CREDENTIALS: &[Field] = &[field("config", Text), field("file", Text), field("registry", Text)];
 
 const HEALTHCHECK: &[Field] = &[
-    field("test", Test),
-    kept("timeout", Duration),
-    kept("interval", Duration),
-    kept("retries", Whole),
-    kept("start_period", Duration),
-    kept("start_interval", Duration),
+    field("test", HealthTest),
+    with_zero("timeout", Duration),
+    with_zero("interval", Duration),
+    with_zero("retries", Integer),
+    with_zero("start_period", Duration),
+    with_zero("start_interval", Duration),
     field("disable", Bool),
 ];
 
@@ -220,71 +292,71 @@ const LOGGING: &[Field] = &[field("driver", Text), field("options", Options)];
 
 const DEPLOY: &[Field] = &[
     field("mode", Text),
-    kept("replicas", Whole),
+    with_zero("replicas", Integer),
     field("labels", Labels),
-    kept("update_config", Object(UPDATE)),
-    kept("rollback_config", Object(UPDATE)),
-    field("resources", Object(&[kept("limits", Object(LIMITS)), kept("reservations", Object(RESERVATIONS))])),
-    kept("restart_policy", Object(RESTART)),
+    with_zero("update_config", Object(UPDATE)),
+    with_zero("rollback_config", Object(UPDATE)),
+    field("resources", Object(&[with_zero("limits", Object(LIMITS)), with_zero("reservations", Object(RESERVATIONS))])),
+    with_zero("restart_policy", Object(RESTART)),
     field("placement", Object(PLACEMENT)),
     field("endpoint_mode", Text),
 ];
 
 const UPDATE: &[Field] = &[
-    kept("parallelism", Whole),
+    with_zero("parallelism", Integer),
     field("delay", Duration),
-    field("failure_action", Word(&["pause", "continue", "rollback"])),
+    field("failure_action", OneOf(&["pause", "continue", "rollback"])),
     field("monitor", Duration),
     field("max_failure_ratio", Ratio),
-    field("order", Word(&["start-first", "stop-first"])),
+    field("order", OneOf(&["start-first", "stop-first"])),
 ];
 
-const LIMITS: &[Field] = &[field("cpus", Number), field("memory", Size), field("pids", Whole)];
+const LIMITS: &[Field] = &[field("cpus", TextOrNumber), field("memory", Size), field("pids", Integer)];
 
 const RESERVATIONS: &[Field] = &[
-    field("cpus", Number),
+    field("cpus", TextOrNumber),
     field("memory", Size),
-    field("generic_resources", Objects(&[kept("discrete_resource_spec", Object(DISCRETE))])),
-    field("devices", Refused("reserve devices with generic_resources")),
+    field("generic_resources", Objects(&[with_zero("discrete_resource_spec", Object(DISCRETE))])),
+    refused("devices", "reserve devices with generic_resources"),
 ];
 
-const DISCRETE: &[Field] = &[kept("kind", Text), kept("value", Whole)];
+const DISCRETE: &[Field] = &[with_zero("kind", Text), with_zero("value", Integer)];
 
 const RESTART: &[Field] = &[
-    field("condition", Word(&["none", "on-failure", "any"])),
-    kept("delay", Duration),
-    kept("max_attempts", Whole),
-    kept("window", Duration),
+    field("condition", OneOf(&["none", "on-failure", "any", "no", "always", "unless-stopped"])),
+    with_zero("delay", Duration),
+    with_zero("max_attempts", Integer),
+    with_zero("window", Duration),
 ];
 
 const PLACEMENT: &[Field] = &[
     field("constraints", Texts),
     field("preferences", Objects(&[field("spread", Text)])),
-    field("max_replicas_per_node", Whole),
+    field("max_replicas_per_node", Integer),
 ];
 
 /// A service in a network.
-pub(crate) const ATTACHMENT: &[Field] = &[
+const ATTACHMENT: &[Field] = &[
     field("aliases", Texts),
     field("driver_opts", Options),
-    field("ipv4_address", Text),
-    field("ipv6_address", Text),
-    field("gw_priority", Ignored),
-    field("interface_name", Ignored),
-    field("link_local_ips", Ignored),
-    field("mac_address", Ignored),
-    field("priority", Ignored),
+    ignored("ipv4_address", Text, ADDRESSES),
+    ignored("ipv6_address", Text, ADDRESSES),
+    ignored("gw_priority", Any, INTERFACES),
+    ignored("interface_name", Any, INTERFACES),
+    ignored("link_local_ips", Any, ADDRESSES),
+    ignored("mac_address", Any, ADDRESSES),
+    ignored("priority", Any, INTERFACES),
 ];
 
 /// The long form of a published port.
 pub(crate) const PORT: &[Field] = &[
     field("mode", Text),
-    field("target", Whole),
-    field("published", Whole),
+    field("target", Integer),
+    field("published", TextOrNumber),
     field("protocol", Text),
-    field("name", Ignored),
-    field("app_protocol", Ignored),
-    field("host_ip", Any),
+    field("name", Any),
+    field("app_protocol", Any),
+    field("host_ip", Text),
 ];
 
 /// The long form of a mount.
@@ -294,38 +366,58 @@ pub(crate) const MOUNT: &[Field] = &[
     field("target", Text),
     field("read_only", Bool),
     field("consistency", Text),
-    kept(
+    with_zero(
         "bind",
         Object(&[
-            field("propagation", Word(&["private", "rprivate", "shared", "rshared", "slave", "rslave"])),
-            field("create_host_path", Ignored),
-            field("selinux", Ignored),
-            field("recursive", Ignored),
+            field("propagation", OneOf(&["private", "rprivate", "shared", "rshared", "slave", "rslave"])),
+            with_zero("create_host_path", Bool),
+            field("selinux", Any),
+            field("recursive", Text),
         ]),
     ),
-    kept("volume", Object(&[field("nocopy", Bool), field("subpath", Text), field("labels", Ignored)])),
-    kept("image", Object(&[field("subpath", Text)])),
-    kept("tmpfs", Object(&[field("size", Bytes), field("mode", Ignored)])),
-    kept("cluster", Object(&[])),
+    with_zero(
+        "volume",
+        Object(&[
+            field("nocopy", Bool),
+            field("subpath", Text),
+            ignored("labels", Labels, "label the volume under the top-level volumes"),
+        ]),
+    ),
+    with_zero("image", Object(&[field("subpath", Text)])),
+    with_zero("tmpfs", Object(&[field("size", Bytes), field("mode", FileMode)])),
+    with_zero("cluster", Object(&[])),
 ];
 
 /// The long form of a secret or config of a service.
-pub(crate) const REFERENCE: &[Field] =
-    &[field("source", Text), field("target", Text), field("uid", Number), field("gid", Number), kept("mode", Whole)];
+const REFERENCE: &[Field] = &[
+    field("source", Text),
+    field("target", Text),
+    field("uid", TextOrNumber),
+    field("gid", TextOrNumber),
+    with_zero("mode", FileMode),
+];
 
 /// The long form of a ulimit.
-pub(crate) const ULIMIT: &[Field] = &[kept("soft", Whole), kept("hard", Whole)];
+const ULIMIT: &[Field] = &[with_zero("soft", Integer), with_zero("hard", Integer)];
 
-const NETWORK: &[Field] = &[
+/// A network of a file.
+pub(crate) const NETWORK: &[Field] = &[
     field("name", Text),
     field("driver", Text),
     field("driver_opts", Options),
-    field("ipam", Object(&[field("driver", Text), field("config", Objects(SUBNET)), field("options", Ignored)])),
+    field(
+        "ipam",
+        Object(&[
+            field("driver", Text),
+            field("config", Objects(SUBNET)),
+            ignored("options", Any, "there are no IPAM drivers; remove the key"),
+        ]),
+    ),
     field("external", External),
     field("internal", Bool),
     field("attachable", Bool),
     field("labels", Labels),
-    kept("enable_ipv4", Bool),
+    with_zero("enable_ipv4", Bool),
     field("enable_ipv6", Bool),
 ];
 
@@ -333,7 +425,7 @@ const SUBNET: &[Field] = &[
     field("subnet", Text),
     field("ip_range", Text),
     field("gateway", Text),
-    field("aux_addresses", Refused("addresses for other devices are not supported: leave them out of ip_range")),
+    refused("aux_addresses", "addresses for other devices are not supported: leave them out of ip_range"),
 ];
 
 const VOLUME: &[Field] = &[
@@ -355,30 +447,4 @@ const FILE_OBJECT: &[Field] = &[
     field("template_driver", Text),
     field("content", Text),
     field("environment", Text),
-];
-
-/// Keys of services that Docker's client names in a warning: they have no effect in a cluster.
-pub(crate) const UNSUPPORTED: &[&str] = &[
-    "build",
-    "cgroup_parent",
-    "cgroupns_mode",
-    "devices",
-    "domainname",
-    "external_links",
-    "ipc",
-    "links",
-    "mac_address",
-    "network_mode",
-    "pid",
-    "privileged",
-    "security_opt",
-    "shm_size",
-    "tmpfs",
-    "userns_mode",
-];
-
-/// Keys of services that are not needed, with the reason.
-pub(crate) const DEPRECATED: &[(&str, &str)] = &[
-    ("container_name", "containers are named after their service and slot"),
-    ("expose", "services in the same network reach all ports of each other"),
 ];

@@ -1,53 +1,69 @@
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+
 use serde_json::{Value as Json, json};
 use sha2::{Digest, Sha256};
 
 use super::*;
 use crate::schema::Kind;
 
-/// Returns the files of a test, as seen from `/srv/app`, with everything that they refer to.
+mod compose_keys;
+mod reading;
+
+/// A project in `/srv/app`.
 struct Case {
-    sources: Vec<Source>,
-    environment: BTreeMap<String, String>,
-    contents: Contents,
+    files: Vec<String>,
+    contents: BTreeMap<String, Result<String, ErrorKind>>,
 }
 
 impl Case {
-    fn of(files: &[&str]) -> Self {
-        let source = |(place, text): (usize, &&str)| Source {
-            name: format!("{}.yml", ["a", "b", "c"][place]),
-            directory: "/srv/app".to_owned(),
-            content: text.as_bytes().to_vec(),
-        };
-        let environment = [("HOME", "/root"), ("SET", "1"), ("PASSWORD", "p")];
-        Self {
-            sources: files.iter().enumerate().map(source).collect(),
-            environment: environment.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
-            contents: Contents::from([("/srv/app/.env".to_owned(), Err(io::Error::from(ErrorKind::NotFound).into()))]),
-        }
+    fn of(texts: &[&str]) -> Self {
+        let files: Vec<String> = ('a'..='z').take(texts.len()).map(|letter| format!("{letter}.yml")).collect();
+        let contents = files.iter().zip(texts).map(|(name, text)| (format!("/srv/app/{name}"), Ok((*text).to_owned())));
+        Self { contents: contents.collect(), files }
     }
 
     fn with(mut self, path: &str, text: &str) -> Self {
-        self.contents.insert(path.to_owned(), Ok(text.as_bytes().to_vec()));
+        self.contents.insert(path.to_owned(), Ok(text.to_owned()));
         self
     }
 
-    fn request(&self) -> Request<'_> {
-        let Self { sources, environment, contents } = self;
-        Request { sources, environment, contents, fills_variables: true }
+    fn load<T>(&self, load: impl Fn(&Request<'_>) -> Result<T, ComposeError>) -> Result<T, String> {
+        let environment = [("HOME", "/root"), ("SET", "1"), ("PASSWORD", "p")];
+        let request = Request {
+            files: &self.files,
+            env_files: &[],
+            profiles: &[],
+            name: Some("st"),
+            project_directory: None,
+            working_directory: "/srv/app",
+            environment: &environment.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+            interpolates: true,
+            read_file: &|path| Ok(self.contents.get(path).ok_or(ErrorKind::NotFound)?.clone()?.into_bytes()),
+        };
+        load(&request).map_err(|error| error.to_string())
     }
 
     fn config(&self) -> String {
-        match config(&self.request()).unwrap_or_else(|error| panic!("{error}")) {
-            Step::Done(text, _) => text,
-            Step::Read(path) => panic!("{path} is missing"),
-        }
+        self.load(config).unwrap().0
     }
 
     fn stack(&self) -> Result<(Stack, Vec<String>), String> {
-        match stack(&self.request(), "st").map_err(|error| error.to_string())? {
-            Step::Done(stack, warnings) => Ok((stack, warnings)),
-            Step::Read(path) => Err(format!("wants {path}")),
-        }
+        self.load(stack)
+    }
+
+    fn warnings(&self) -> String {
+        self.stack().unwrap().1.join("\n")
+    }
+
+    /// Asserts that a warning has this text; for an empty text, that there is none.
+    fn assert_warning(&self, want: &str) {
+        let warnings = self.warnings();
+        assert!(warnings.contains(want) && warnings.is_empty() == want.is_empty(), "{:?}: {warnings}", self.contents);
+    }
+
+    fn container(&self) -> Json {
+        self.spec()["TaskTemplate"]["ContainerSpec"].take()
     }
 
     /// Returns the spec of the only service.
@@ -58,7 +74,7 @@ impl Case {
     }
 
     fn refusal(&self) -> String {
-        self.stack().err().unwrap_or_else(|| panic!("taken: {:?}", self.sources[0].content.escape_ascii().to_string()))
+        self.stack().err().unwrap_or_else(|| panic!("accepted: {:?}", self.contents))
     }
 }
 
@@ -67,9 +83,9 @@ fn web(keys: &str) -> String {
     format!("services:\n  web:\n    image: a\n{}", keys.lines().map(|line| format!("    {line}\n")).collect::<String>())
 }
 
-/// The expected documents were printed by `docker stack config` of client 28.5.2.
+/// The expected documents have the layout of `docker stack config` of client 28.5.2, and the values of Compose.
 #[test]
-fn files_are_read_merged_and_printed_as_by_dockers_client() {
+fn files_are_printed_in_the_layout_of_dockers_client() {
     let files = [include_str!("../tests/files/whole.yml"), include_str!("../tests/files/over.yml")];
     let variables = "Q=1\nQUOTED=\"x y\"\n# none\nEMPTY=\n";
     let whole = Case::of(&files[..1]).with("/srv/app/web.env", variables).config();
@@ -86,19 +102,17 @@ fn files_are_read_merged_and_printed_as_by_dockers_client() {
 #[test]
 fn fifty_stacks_are_read_as_by_dockers_client() {
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/stacks");
-    let read = |path: &str| std::fs::read(folder.join(path)).map_err(Unread::from);
+    let read = |path: &str| std::fs::read(folder.join(path.trim_start_matches("/srv/")));
     let mut others = Vec::new();
     let printed = String::from_utf8(read("printed.txt").unwrap()).unwrap();
     for (name, want) in printed.lines().filter_map(|line| line.split_once(' ')) {
-        let mut case = Case::of(&[""]);
-        case.environment = BTreeMap::from([("HOME".to_owned(), "/root".to_owned())]);
-        case.sources[0] = Source { name: name.to_owned(), directory: "/srv".to_owned(), content: read(name).unwrap() };
-        let text = loop {
-            match config(&case.request()).unwrap() {
-                Step::Done(text, _) => break text,
-                Step::Read(path) => _ = case.contents.insert(path.clone(), read(path.trim_start_matches("/srv/"))),
-            }
-        };
+        let files = &[format!("/srv/{name}")];
+        let environment = &BTreeMap::from([("HOME".to_owned(), "/root".to_owned())]);
+        let loaded =
+            Case::of(&[]).load(|request| config(&Request { files, environment, read_file: &read, ..*request }));
+        // Docker's client keeps `$$` in a default, which breaks the hash of a password.
+        let escape = |line: &str| if line.contains(":$apr1$") { line.replace('$', "$$") } else { line.to_owned() };
+        let text: String = loaded.unwrap().0.split_inclusive('\n').map(escape).collect();
         // Docker's client drops the address of a port.
         let text: String = text.split_inclusive('\n').filter(|line| !line.contains(" host_ip: ")).collect();
         if hex::encode(Sha256::digest(&text)) != want {
@@ -116,7 +130,7 @@ fn a_small_service_is_what_dockers_client_sends() {
     let want = json!({"Name": "st_web", "Labels": labels, "Mode": {"Replicated": {}}, "EndpointSpec": {"Mode": "vip"},
         "TaskTemplate": {"ContainerSpec": {"Image": "a", "Labels": own, "Privileges": {}, "Isolation": "default"}, "Resources": {},
             "Placement": {}, "Networks": [{"Target": "st_default", "Aliases": ["web"]}], "ForceUpdate": 0}});
-    assert_eq!(Case::of(&[&web("")]).spec(), want);
+    assert_eq!(Case::of(&[&(web("") + "version: '3.8'")]).spec(), want);
 }
 
 #[test]
@@ -136,7 +150,6 @@ fn settings_reach_the_spec() {
         ("mem_limit: 64m\ncpus: 2", "/TaskTemplate/Resources/Limits/MemoryBytes", json!(64 << 20)),
         ("restart: on-failure:3", "/TaskTemplate/RestartPolicy/MaxAttempts", json!(3)),
         ("restart: always", "/TaskTemplate/RestartPolicy/Condition", json!("any")),
-        ("restart: 'no'", "/TaskTemplate/RestartPolicy", Json::Null),
         ("logging: {driver: none}", "/TaskTemplate/LogDriver", json!({"Name": "none"})),
         (
             "deploy: {placement: {preferences: [{spread: node.labels.a}]}}",
@@ -211,7 +224,7 @@ fn errors_say_where_and_what_to_do() {
         ("services: [", "a.yml:1: the YAML is malformed"),
         ("", "a.yml: top-level object must be a mapping"),
         (&web("imagee: x"), "a.yml:4: services.web: unknown key 'imagee'; did you mean 'image'?"),
-        (&web("ports:\n  - 80\n  - web"), "a.yml:6: services.web.ports[1]: 'web' is no port, expected"),
+        (&web("ports:\n  - 80\n  - web"), "a.yml:6: services.web.ports[1]: 'web' is not a port, expected"),
         (&web("ports: ['1-3:1-2']"), "services.web.ports[0]: the ranges of '1-3:1-2' differ in length"),
         (
             &web("command: [sleep, 5]"),
@@ -239,7 +252,7 @@ fn errors_say_where_and_what_to_do() {
         ),
         (&web("networks: [back]"), "services.web.networks: undefined network 'back'"),
         (&web("secrets: [s]"), "services.web.secrets[0]: undefined secret 's'"),
-        (&web("cpu_quota: 5"), "services.web.cpu_quota: this key is not supported: set limits with deploy.resources"),
+        (&web("cpuset: 5"), "services.web.cpuset: this key is not supported: set limits with deploy.resources"),
         (&web("credential_spec: {file: x}"), "services.web: credential specs are not supported yet"),
         (
             &web("volumes: [{type: image, source: a, target: /b}]"),
@@ -250,16 +263,19 @@ fn errors_say_where_and_what_to_do() {
             "bind options are incompatible with type tmpfs",
         ),
         (&web("deploy: {mode: global, replicas: 2}"), "services.web.deploy: replicas can only be used with replicated"),
-        (&web("env_file: x"), "wants /srv/app/x"),
-        ("services: {web: {build: .}}", "services.web: no image specified: a cluster builds none"),
+        (&web("env_file: x"), "a.yml:4: services.web.env_file: failed to read /srv/app/x"),
+        ("services: {web: {}}", "services.web: no image specified"),
         ("services: {'a b': {image: x}}", "services: the name 'a b' may only have"),
         (
             "services: {a: {image: x, depends_on: [b]}, b: {image: x, depends_on: [a]}}",
             "services: these depend on each other in a circle: a, b",
         ),
-        (&(web("") + "secrets: {s: {driver: x}}"), "secrets.s: drivers of secrets are not supported yet"),
-        (&(web("") + "secrets: {s: {environment: NO}}"), "secrets.s: the variable NO is not set"),
-        (&(web("") + "configs: {c: {}}"), "configs.c: expected one of file, content, environment or external"),
+        (&(web("secrets: [s]") + "secrets: {s: {driver: x}}"), "secrets.s: drivers of secrets are not supported yet"),
+        (&(web("secrets: [s]") + "secrets: {s: {environment: NO}}"), "secrets.s: the variable NO is not set"),
+        (
+            &(web("configs: [c]") + "configs: {c: {}}"),
+            "configs.c: expected one of file, content, environment or external",
+        ),
     ] {
         let refusal = Case::of(&[text]).refusal();
         assert!(refusal.contains(want), "{text}\n{refusal}");
@@ -273,7 +289,7 @@ fn errors_in_merged_files_name_the_file_that_counts() {
         ("services: {}", "a.yml:4: services.web.volumes[0]: undefined volume 'data'"),
         (&*web("\n\nvolumes: ['more:/a']"), "b.yml:6: services.web.volumes[0]: undefined volume 'more'"),
         (
-            "volumes: {data: }\nsecrets:\n  s:\n    driver: x\n",
+            "volumes: {data: }\nsecrets:\n  s:\n    driver: x\nservices: {web: {secrets: [s]}}",
             "b.yml:3: secrets.s: drivers of secrets are not supported",
         ),
     ] {
@@ -283,12 +299,16 @@ fn errors_in_merged_files_name_the_file_that_counts() {
 }
 
 #[test]
-fn keys_without_effect_are_named_in_a_warning() {
-    let keys = "build: .\nprivileged: false\ncontainer_name: x\npull_policy: always\nports: ['127.0.0.1:80:80']\nuser: $NO\nrestart: 'no'";
-    let (_, warnings) = Case::of(&[&web(keys)]).stack().unwrap();
-    assert_eq!(warnings[0], "Ignoring unsupported options: build, privileged, pull_policy");
-    for want in ["ignoring container_name", "the variable NO is not set"] {
-        assert!(warnings.iter().any(|warning| warning.contains(want)), "{want}: {warnings:?}");
+fn a_warning_is_given_only_where_the_user_has_something_to_do() {
+    for (keys, want) in [
+        ("build: .\nprivileged: false\npull_policy: always\nipc: private\nports: [{target: 80, name: x}]", ""),
+        ("pid: host", "web: ignoring pid: tasks have namespaces of their own; remove the key"),
+        ("networks: {default: {ipv4_address: 10.0.0.9}}", "ignoring ipv4_address"),
+        ("network_mode: host\nports: ['81:80']", "ports have no effect"),
+        ("security_opt: [seccomp=own.json]", "ignoring security_opt seccomp=own.json"),
+        ("user: $NO", "the variable NO is not set"),
+    ] {
+        Case::of(&[&web(keys)]).assert_warning(want);
     }
 }
 
@@ -304,7 +324,7 @@ fn a_port_keeps_its_address() {
         ),
         ("ports: ['127.0.0.1::80']", Err("would be open on all addresses")),
         ("ports: [{target: 80, published: 80, host_ip: 127.0.0.1, mode: host}]", Err("would be open on all addresses")),
-        ("ports: [{target: 80, published: 80, host_ip: localhost}]", Err("is no IP address")),
+        ("ports: [{target: 80, published: 80, host_ip: localhost}]", Err("is not an IP address")),
     ] {
         match (Case::of(&[&web(keys)]).stack(), want) {
             (Ok((stack, _)), Ok(want)) => {
@@ -323,9 +343,9 @@ fn a_port_keeps_its_address() {
 fn an_optional_file_that_cannot_be_read_is_an_error() {
     for (path, keys) in [("/srv/app/.env", "user: a"), ("/srv/app/more", "env_file: [{path: more, required: false}]")] {
         let mut case = Case::of(&[&web(keys)]);
-        case.contents.insert(path.to_owned(), Err(io::Error::from(ErrorKind::NotFound).into()));
+        case.contents.insert(path.to_owned(), Err(ErrorKind::NotFound));
         assert!(case.stack().is_ok(), "{path}");
-        case.contents.insert(path.to_owned(), Err(io::Error::from(ErrorKind::PermissionDenied).into()));
+        case.contents.insert(path.to_owned(), Err(ErrorKind::PermissionDenied));
         assert!(case.stack().is_err_and(|error| error.contains("permission denied")), "{path}");
     }
 }
@@ -382,7 +402,9 @@ fn every_key_has_an_effect_or_a_warning() {
         ("mem_reservation", "64m"),
         ("networks", "{default: {aliases: [x]}}"),
         ("ports", "[80]"),
-        ("restart", "on-failure"),
+        ("restart", "always"),
+        ("tmpfs", "/x"),
+        ("cpu_quota", "5000"),
         ("secrets", "[c]"),
         ("stop_grace_period", "1s"),
         ("sysctls", "[net.x=1]"),
@@ -392,10 +414,13 @@ fn every_key_has_an_effect_or_a_warning() {
     ];
     let (base, none) = Case::of(&[&web("")]).stack().unwrap();
     assert!(none.is_empty(), "{none:?}");
-    for field in crate::schema::SERVICE.iter().filter(|field| field.name != "image") {
+    // These only matter together with another key, or to commands of Compose other than `up --detach`.
+    let silent =
+        ["attach", "cpu_period", "develop", "expose", "image", "platform", "pull_policy", "pull_refresh_after"];
+    for field in crate::schema::SERVICE.iter().filter(|field| !silent.contains(&field.name)) {
         let usual = match field.kind {
             Kind::Bool => "true",
-            Kind::Whole | Kind::Number => "5",
+            Kind::Integer | Kind::TextOrNumber => "5",
             Kind::Texts | Kind::TextsOrNumbers => "[CHOWN]",
             _ => "x",
         };
@@ -406,7 +431,7 @@ fn every_key_has_an_effect_or_a_warning() {
                 assert!(has_effect, "{}: {value} is forgotten", field.name);
             }
             Err(reason) => {
-                let is_named = reason.contains(&format!("services.web.{}", field.name)) || reason.starts_with("wants");
+                let is_named = reason.contains(&format!("services.web.{}", field.name));
                 assert!(is_named || field.name == "credential_spec", "{}: {reason}", field.name);
             }
         }
@@ -453,8 +478,8 @@ mod generated {
     fn change(text: &str, places: &[(usize, usize, bool)]) -> String {
         let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
         for (line, value, is_last) in places {
-            let place = line % lines.len();
-            let line = &mut lines[place];
+            let index = line % lines.len();
+            let line = &mut lines[index];
             let colon = if *is_last { line.rfind(": ") } else { line.find(": ") };
             let end = colon.map_or(line.trim_end_matches(':').len(), |colon| colon);
             line.truncate(end);
@@ -476,7 +501,7 @@ mod generated {
             let texts = [change(files[0], &one), change(files[1], &other)];
             let case = Case::of(&[&texts[0], &texts[1]]).with("/srv/app/web.env", "A=1").with("/srv/app/conf", "x");
             let case = case.with("/run/sec", "x");
-            let _ = config(&case.request());
+            let _ = case.load(config);
             let stack = case.stack();
             prop_assert!(stack.is_ok() || !one.is_empty() || !other.is_empty(), "{stack:?}");
         }

@@ -1,124 +1,141 @@
-//! The short forms of ports, mounts, files, hosts and commands.
+//! Expands the short syntax of ports, mounts, devices and hosts.
+
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use serde_json::{Map, Value as Json, json};
 
-use super::{Notes, pairs, wrong};
+use super::{Normalizer, flatten, list, scalar, type_error};
 use crate::error::Fault;
-use crate::schema::{MOUNT, PORT, REFERENCE};
+use crate::paths;
+use crate::schema::{DEVICE, Kind, MOUNT, PORT};
+use crate::tree::{SHORT_SYNTAX, remove, text, texts};
 use crate::yaml::{Node, Value, as_text};
 
 /// Upper bound on the ports that one entry publishes.
 const PORTS_MAX: usize = 1024;
 
-impl Notes {
-    pub(super) fn ports(&mut self, node: &Node) -> Result<Json, Fault> {
-        let Value::List(items) = &node.value else { return Err(wrong(node.line, "a list", &node.value)) };
+impl Normalizer<'_> {
+    /// Returns the ports of one entry, which may have ranges. Source: docker/go-connections, `nat.ParsePortSpec`.
+    pub(super) fn ports(&self, node: &Node) -> Result<Json, Fault> {
+        let fault = |reason: String| Fault::on_line(node.line, reason);
+        let (mut port, written) = match as_text(&node.value) {
+            Some(written) => (short_port(&written), written),
+            None => {
+                let mut port = self.object(node, PORT)?;
+                port["target"] = port["target"].to_string().into();
+                let written = format!("{}:{}", text(&port["published"]), text(&port["target"]));
+                (port, written)
+            }
+        };
+        let protocol = text(&port["protocol"]).to_lowercase();
+        if !["", "tcp", "udp", "sctp"].contains(&protocol.as_str()) {
+            return Err(fault(format!("unknown protocol '{protocol}' in '{written}', expected tcp or udp")));
+        }
+        if let Some(address) = host_ip(text(&remove(&mut port, "host_ip"))).map_err(fault)? {
+            port["host_ip"] = address.to_string().into();
+        }
+        let invalid = || fault(format!("'{written}' is not a port, expected [[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]"));
+        let targets = range(text(&port["target"])).ok_or_else(invalid)?;
+        let published = match text(&port["published"]) {
+            "" => 0..=0,
+            published => range(published).ok_or_else(invalid)?,
+        };
+        if published != (0..=0) && targets.len() != 1 && targets.len() != published.len() {
+            return Err(fault(format!("the ranges of '{written}' differ in length")));
+        }
+        let count = targets.len().max(published.len());
+        if count > PORTS_MAX {
+            return Err(fault(format!("'{written}' has more than {PORTS_MAX} ports; use network_mode: host")));
+        }
         let mut ports = Vec::new();
-        for (place, item) in items.iter().enumerate() {
-            let more = match &item.value {
-                Value::Map(_) => self.long_port(item),
-                value => {
-                    let text = as_text(value).unwrap_or_default();
-                    self.short_port(&text).map_err(|reason| Fault::new(item.line, reason))
-                }
-            };
-            ports.extend(more.map_err(|fault| fault.at(place))?);
+        for (target, published) in targets.cycle().zip(published.cycle()).take(count) {
+            port["target"] = target.into();
+            port["published"] = published.into();
+            ports.push(self.0.copy(&port)?);
         }
-        Ok(Json::Array(ports))
-    }
-
-    fn long_port(&mut self, node: &Node) -> Result<Vec<Json>, Fault> {
-        Ok(vec![self.object(node, PORT)?])
-    }
-
-    /// Reads `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`, where both ports may be ranges. Source: docker/go-connections,
-    /// `nat.ParsePortSpec`.
-    fn short_port(&mut self, text: &str) -> Result<Vec<Json>, String> {
-        let (rest, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-        let protocol = if protocol.is_empty() { "tcp".to_owned() } else { protocol.to_lowercase() };
-        if !["tcp", "udp", "sctp"].contains(&protocol.as_str()) {
-            return Err(format!("unknown protocol '{protocol}' in '{text}', expected tcp or udp"));
-        }
-        let mut parts = rest.rsplitn(3, ':');
-        let target = parts.next().unwrap_or_default();
-        let published = parts.next();
-        let address = parts.next();
-        let invalid = || format!("'{text}' is no port, expected [[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]");
-        let targets = range(target).ok_or_else(invalid)?;
-        let published = match published {
-            None | Some("") => None,
-            Some(published) => Some(range(published).ok_or_else(invalid)?),
-        };
-        let count = |(first, last): (u16, u16)| usize::from(last - first) + 1;
-        let is_one = count(targets) == 1;
-        if published.is_some_and(|published| !is_one && count(published) != count(targets)) {
-            return Err(format!("the ranges of '{text}' differ in length"));
-        }
-        if count(targets).max(published.map_or(0, count)) > PORTS_MAX {
-            return Err(format!("'{text}' has more than {PORTS_MAX} ports"));
-        }
-        let address = address.filter(|address| !address.is_empty()).map(host_ip).transpose()?;
-        let port = |target: u16, published: u16| {
-            let mut port = json!({"mode": "ingress", "target": target, "protocol": protocol});
-            if published != 0 {
-                port["published"] = published.into();
-            }
-            if let Some(address) = address.filter(|address| !address.is_unspecified()) {
-                port["host_ip"] = address.to_string().into();
-            }
-            port
-        };
-        let mut ports: Vec<Json> = match published {
-            None => (targets.0..=targets.1).map(|target| port(target, 0)).collect(),
-            Some((first, last)) if is_one => (first..=last).map(|published| port(targets.0, published)).collect(),
-            Some((first, last)) => (targets.0..=targets.1).zip(first..=last).map(|(to, from)| port(to, from)).collect(),
-        };
         // Docker's client sorts them as texts.
-        ports.sort_by_key(|port| port["target"].to_string());
-        Ok(ports)
+        ports.sort_by_cached_key(|port| port["target"].to_string());
+        Ok(ports.into())
     }
 
-    pub(super) fn files(&mut self, node: &Node) -> Result<Json, Fault> {
-        self.list(node, |notes, item| match &item.value {
-            Value::Text(name) => Ok(json!({"source": name})),
-            _ => notes.object(item, REFERENCE),
-        })
+    pub(super) fn mount(&self, node: &Node) -> Result<Json, Fault> {
+        if let Value::Text(text) = &node.value {
+            return self.0.copy(&short_mount(text).map_err(|reason| Fault::on_line(node.line, reason))?);
+        }
+        let mount = self.object(node, MOUNT)?;
+        if text(&mount["type"]).is_empty() {
+            return Err(Fault::on_line(node.line, "the mount has no type: volume, bind or tmpfs"));
+        }
+        Ok(mount)
     }
 
-    pub(super) fn mounts(&mut self, node: &Node) -> Result<Json, Fault> {
-        self.list(node, |notes, item| match &item.value {
-            Value::Text(text) => short_mount(text).map_err(|reason| Fault::new(item.line, reason)),
-            _ => {
-                let mount = notes.object(item, MOUNT)?;
-                let has_type = mount.get("type").is_some();
-                if has_type {
-                    Ok(mount)
-                } else {
-                    Err(Fault::new(item.line, "the mount has no type: volume, bind or tmpfs"))
+    /// Normalizes a device, whose short syntax is `SOURCE[:TARGET][:PERMISSIONS]`.
+    pub(super) fn device(&self, node: &Node) -> Result<Json, Fault> {
+        let mut device = match &node.value {
+            Value::Text(text) => match text.splitn(3, ':').collect::<Vec<_>>()[..] {
+                [source, permissions] if !permissions.starts_with('/') => {
+                    json!({"source": source, "permissions": permissions})
                 }
+                ref parts => DEVICE.iter().map(|field| field.name).zip(parts.iter().copied()).collect(),
+            },
+            _ => self.object(node, DEVICE)?,
+        };
+        for (key, default) in [("target", device["source"].clone()), ("permissions", json!("rwm"))] {
+            if text(&device[key]).is_empty() {
+                device[key] = default;
             }
-        })
+        }
+        self.0.copy(&device)
+    }
+
+    /// Returns a list of `NAME:ADDRESS`. Files have such a list, also with `=`, or a mapping to one or more addresses.
+    pub(super) fn hosts(&self, node: &Node) -> Result<Json, Fault> {
+        let host = |name: &str, address: &str| self.0.copy(&json!(format!("{name}:{}", without_brackets(address))));
+        let lists = match &node.value {
+            Value::Map(entries) => {
+                let hosts = entries.iter().map(|(name, item)| {
+                    let addresses = self.value(item, &Kind::TextsOrOne).map_err(|fault| fault.within(name))?;
+                    texts(&addresses).map(|address| host(name, address)).collect::<Result<Json, Fault>>()
+                });
+                hosts.collect()
+            }
+            _ => list(node, |item| {
+                let entry = scalar(item, &Kind::Text)?;
+                let pair = text(&entry).split_once('=').or_else(|| text(&entry).split_once(':'));
+                let (name, addresses) = pair.ok_or_else(|| type_error(item.line, "NAME:ADDRESS", &item.value))?;
+                addresses.split(',').map(|address| host(name, address)).collect()
+            }),
+        };
+        lists.map(flatten)
     }
 }
 
-/// Reads the address of a port, with or without brackets.
-pub(crate) fn host_ip(text: &str) -> Result<std::net::IpAddr, String> {
-    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
-    bare.parse().map_err(|_| format!("'{text}' is no IP address"))
+/// Splits `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]` into the keys of the long syntax.
+fn short_port(text: &str) -> Json {
+    let (rest, protocol) = text.split_once('/').unwrap_or((text, ""));
+    let protocol = if protocol.is_empty() { "tcp".to_owned() } else { protocol.to_lowercase() };
+    let parts = ["target", "published", "host_ip"].into_iter().zip(rest.rsplitn(3, ':'));
+    parts.chain([("mode", "ingress"), ("protocol", &protocol)]).collect()
 }
 
-fn range(text: &str) -> Option<(u16, u16)> {
+/// Parses the address of a port; `None` means all addresses.
+fn host_ip(text: &str) -> Result<Option<IpAddr>, String> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let address: IpAddr = without_brackets(text).parse().map_err(|_| format!("'{text}' is not an IP address"))?;
+    Ok((!address.is_unspecified()).then_some(address))
+}
+
+fn without_brackets(address: &str) -> &str {
+    address.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(address)
+}
+
+fn range(text: &str) -> Option<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok()).flatten();
-    let first = number(first)?;
-    let last = number(last)?;
-    (first <= last).then_some((first, last))
-}
-
-/// Returns true for a source that is a path and no volume.
-pub(crate) fn is_path(source: &str) -> bool {
-    let is_drive = matches!(source.as_bytes(), [letter, b':', ..] if letter.is_ascii_alphabetic());
-    source.starts_with(['.', '/', '~']) || source.starts_with(r"\\") || is_drive
+    Some(number(first)?..=number(last)?).filter(|range| !range.is_empty())
 }
 
 /// Reads `[SOURCE:]TARGET[:OPTIONS]`. Source: docker/cli, `volumespec.Parse`. A source of one letter is a volume here
@@ -140,8 +157,8 @@ fn short_mount(text: &str) -> Result<Json, String> {
         [source, target, options] => (Some(source), target, options.as_str()),
         _ => return Err(format!("'{text}' has too many colons, expected [SOURCE:]TARGET[:OPTIONS]")),
     };
-    let is_bind = source.is_some_and(|source| is_path(source));
-    let mut mount = Map::new();
+    let is_bind = source.is_some_and(|source| source.starts_with(['.', '~']) || paths::is_absolute(source));
+    let mut mount = Map::from_iter([(SHORT_SYNTAX.to_owned(), json!(true))]);
     mount.insert("type".to_owned(), json!(if is_bind { "bind" } else { "volume" }));
     if let Some(source) = source {
         mount.insert("source".to_owned(), json!(source));
@@ -155,32 +172,9 @@ fn short_mount(text: &str) -> Result<Json, String> {
             "private" | "rprivate" | "shared" | "rshared" | "slave" | "rslave" => {
                 mount.insert("bind".to_owned(), json!({"propagation": option}));
             }
-            // Options such as `z` are for other machines and have no effect, as in Docker.
+            // Options such as `z` are for SELinux or Docker Desktop. `docker stack` ignores them, too.
             _ => {}
         }
     }
     Ok(Json::Object(mount))
-}
-
-/// Reads hosts as a mapping, or as a list of `NAME:ADDRESS` or `NAME=ADDRESS`. Returns a list of `NAME:ADDRESS`.
-pub(super) fn hosts(node: &Node) -> Result<Json, Fault> {
-    let bare = |address: &str| {
-        let inner = address.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-        inner.filter(|inner| !inner.is_empty()).unwrap_or(address).to_owned()
-    };
-    let Value::List(items) = &node.value else {
-        let pairs = pairs(node, false, false)?;
-        let pairs = pairs.as_object().into_iter().flatten();
-        return Ok(pairs
-            .map(|(name, address)| Json::from(format!("{name}:{}", bare(address.as_str().unwrap_or_default()))))
-            .collect());
-    };
-    let read = |(place, item): (usize, &Node)| {
-        let text = as_text(&item.value).unwrap_or_default();
-        let pair = text.split_once('=').or_else(|| text.split_once(':'));
-        let (name, address) =
-            pair.ok_or_else(|| Fault::new(item.line, format!("'{text}' is no NAME:ADDRESS")).at(place))?;
-        Ok(Json::from(format!("{name}:{}", bare(address))))
-    };
-    items.iter().enumerate().map(read).collect()
 }

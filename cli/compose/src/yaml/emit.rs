@@ -1,4 +1,5 @@
-//! Writes YAML as Docker's client does, so that outputs can be compared. Source: go-yaml 3 with an indentation of two.
+//! The YAML emitter. It writes as Docker's client does, so that outputs can be compared.
+//! Source: go-yaml 3 with an indentation of two.
 
 use std::cmp::Ordering;
 use std::fmt::Write as _;
@@ -7,18 +8,18 @@ use super::{Value, go_float, scalar};
 
 /// A value with its entries in the order in which they are written.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Written {
+pub(crate) enum Ordered {
     Null,
     Bool(bool),
-    Whole(i128),
-    Number(f64),
+    Integer(i128),
+    Float(f64),
     Text(String),
-    List(Vec<Written>),
-    Map(Vec<(String, Written)>),
+    List(Vec<Ordered>),
+    Map(Vec<(String, Ordered)>),
 }
 
-impl FromIterator<Written> for Written {
-    fn from_iter<I: IntoIterator<Item = Written>>(items: I) -> Self {
+impl FromIterator<Ordered> for Ordered {
+    fn from_iter<I: IntoIterator<Item = Ordered>>(items: I) -> Self {
         Self::List(items.into_iter().collect())
     }
 }
@@ -30,40 +31,39 @@ const OLD_BOOLS: [&str; 22] = [
 ];
 
 /// Returns a document.
-pub(crate) fn write(value: &Written) -> String {
+pub(crate) fn write(value: &Ordered) -> String {
     let mut text = String::new();
     block(&mut text, value, 0, true);
     text
 }
 
-/// Writes a value and its line end. `is_open` is true if the line is at the place where the value's first entry
-/// belongs.
-fn block(text: &mut String, value: &Written, indent: usize, is_open: bool) {
-    let begin = |text: &mut String, place: usize| {
-        if place > 0 || !is_open {
-            if place == 0 {
+/// Writes a value and its line end. `is_inline` is true if its first entry continues the current line.
+fn block(text: &mut String, value: &Ordered, indent: usize, is_inline: bool) {
+    let start_entry = |text: &mut String, index: usize| {
+        if index > 0 || !is_inline {
+            if index == 0 {
                 text.push('\n');
             }
             text.extend(std::iter::repeat_n(' ', indent));
         }
     };
     match value {
-        Written::List(items) if !items.is_empty() => {
-            for (place, item) in items.iter().enumerate() {
-                begin(text, place);
+        Ordered::List(items) if !items.is_empty() => {
+            for (index, item) in items.iter().enumerate() {
+                start_entry(text, index);
                 text.push('-');
                 text.push(' ');
                 block(text, item, indent + 2, true);
             }
         }
-        Written::Map(entries) if !entries.is_empty() => {
-            for (place, (key, item)) in entries.iter().enumerate() {
-                begin(text, place);
+        Ordered::Map(entries) if !entries.is_empty() => {
+            for (index, (key, item)) in entries.iter().enumerate() {
+                start_entry(text, index);
                 text.push_str(&quoted(key, true));
                 text.push(':');
                 let is_block = match item {
-                    Written::List(items) => !items.is_empty(),
-                    Written::Map(entries) => !entries.is_empty(),
+                    Ordered::List(items) => !items.is_empty(),
+                    Ordered::Map(entries) => !entries.is_empty(),
                     _ => false,
                 };
                 if !is_block {
@@ -72,14 +72,14 @@ fn block(text: &mut String, value: &Written, indent: usize, is_open: bool) {
                 block(text, item, indent + 2, !is_block);
             }
         }
-        Written::List(_) => text.push_str("[]\n"),
-        Written::Map(_) => text.push_str("{}\n"),
-        Written::Null => text.push_str("null\n"),
-        Written::Bool(value) => text.push_str(if *value { "true\n" } else { "false\n" }),
-        Written::Whole(number) => _ = writeln!(text, "{number}"),
-        Written::Number(number) => _ = writeln!(text, "{}", go_float(*number)),
-        Written::Text(value) if value.contains('\n') && may_be_literal(value) => literal(text, value, indent),
-        Written::Text(value) => _ = writeln!(text, "{}", quoted(value, false)),
+        Ordered::List(_) => text.push_str("[]\n"),
+        Ordered::Map(_) => text.push_str("{}\n"),
+        Ordered::Null => text.push_str("null\n"),
+        Ordered::Bool(value) => text.push_str(if *value { "true\n" } else { "false\n" }),
+        Ordered::Integer(number) => _ = writeln!(text, "{number}"),
+        Ordered::Float(number) => _ = writeln!(text, "{}", go_float(*number)),
+        Ordered::Text(value) if value.contains('\n') && may_be_literal(value) => literal(text, value, indent),
+        Ordered::Text(value) => _ = writeln!(text, "{}", quoted(value, false)),
     }
 }
 
@@ -218,12 +218,12 @@ fn is_date(value: &str) -> bool {
 pub(crate) fn compare_keys(one: &str, other: &str) -> Ordering {
     let one: Vec<char> = one.chars().collect();
     let other: Vec<char> = other.chars().collect();
-    let Some(place) = one.iter().zip(&other).position(|(one, other)| one != other) else {
+    let Some(index) = one.iter().zip(&other).position(|(one, other)| one != other) else {
         return one.len().cmp(&other.len());
     };
-    let left = one[place];
-    let right = other[place];
-    let follows_digit = place > 0 && one[place - 1].is_numeric();
+    let left = one[index];
+    let right = other[index];
+    let follows_digit = index > 0 && one[index - 1].is_numeric();
     match (left.is_alphabetic(), right.is_alphabetic()) {
         (true, true) => return left.cmp(&right),
         (true, false) => return if follows_digit { Ordering::Less } else { Ordering::Greater },
@@ -231,12 +231,12 @@ pub(crate) fn compare_keys(one: &str, other: &str) -> Ordering {
         (false, false) => {}
     }
     let digits =
-        |chars: &[char]| -> String { chars[place..].iter().take_while(|char| char.is_ascii_digit()).collect() };
+        |chars: &[char]| -> String { chars[index..].iter().take_while(|char| char.is_ascii_digit()).collect() };
     let mut first = digits(&one);
     let mut second = digits(&other);
-    let before = one[..place].iter().rev().take_while(|char| char.is_ascii_digit());
+    let before = one[..index].iter().rev().take_while(|char| char.is_ascii_digit());
     if (left == '0' || right == '0') && before.into_iter().any(|char| *char != '0') {
-        // The numbers have begun before the place where they differ.
+        // The numbers have begun before the index where they differ.
         first.insert(0, '1');
         second.insert(0, '1');
     }

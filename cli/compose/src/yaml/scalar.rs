@@ -1,4 +1,4 @@
-//! What plain words mean. Source: yaml.org/spec/1.2.2, core schema; go-yaml 3, which Docker's client uses.
+//! Resolves YAML scalars to their types. Source: yaml.org/spec/1.2.2, core schema; go-yaml 3, which Docker's client uses.
 
 use saphyr_parser::Tag;
 
@@ -10,12 +10,12 @@ pub(super) fn resolve(text: String, is_plain: bool, tag: Option<&Tag>) -> Result
         None if is_plain => Ok(plain(text)),
         None => Ok(Value::Text(text)),
         Some(tag) if tag.is_yaml_core_schema() => match (tag.suffix.as_str(), plain(text.clone())) {
-            ("str", _) => Ok(Value::Text(text)),
-            ("int", value @ Value::Whole(_)) | ("bool", value @ Value::Bool(_)) | ("null", value @ Value::Null) => {
+            ("str" | "timestamp", _) => Ok(Value::Text(text)),
+            ("int", value @ Value::Integer(_)) | ("bool", value @ Value::Bool(_)) | ("null", value @ Value::Null) => {
                 Ok(value)
             }
-            ("float", value @ Value::Number(_)) => Ok(value),
-            ("float", Value::Whole(number)) => Ok(Value::Number(number as f64)),
+            ("float", value @ Value::Float(_)) => Ok(value),
+            ("float", Value::Integer(number)) => Ok(Value::Float(number as f64)),
             (kind, _) => Err(format!("'{text}' is not of the type {kind}")),
         },
         Some(tag) => Err(format!("the tag {tag} is not supported")),
@@ -33,18 +33,18 @@ pub(super) fn plain(text: String) -> Value {
         return Value::Text(text);
     }
     let digits = text.replace('_', "");
-    if let Some(number) = whole(&digits) {
-        return Value::Whole(number);
+    if let Some(number) = parse_integer(&digits) {
+        return Value::Integer(number);
     }
     match digits.parse::<f64>() {
-        Ok(number) if is_decimal(&digits) => Value::Number(number),
+        Ok(number) if is_decimal(&digits) => Value::Float(number),
         _ => Value::Text(text),
     }
 }
 
 /// Reads a whole number of at most 64 bits with an optional prefix for its base. A leading zero means octal, as in YAML
 /// 1.1.
-pub(crate) fn whole(text: &str) -> Option<i128> {
+pub(crate) fn parse_integer(text: &str) -> Option<i128> {
     let (sign, digits) = match text.as_bytes().first()? {
         b'-' => (-1, &text[1..]),
         b'+' => (1, &text[1..]),
@@ -75,8 +75,8 @@ pub(crate) fn as_text(value: &Value) -> Option<String> {
     match value {
         Value::Null => Some(String::new()),
         Value::Bool(value) => Some(value.to_string()),
-        Value::Whole(number) => Some(number.to_string()),
-        Value::Number(number) => Some(go_float(*number)),
+        Value::Integer(number) => Some(number.to_string()),
+        Value::Float(number) => Some(go_float(*number)),
         Value::Text(text) => Some(text.clone()),
         Value::List(_) | Value::Map(_) => None,
     }

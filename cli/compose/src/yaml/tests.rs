@@ -1,7 +1,8 @@
 use super::*;
 
 fn read(text: &str) -> Result<Node, Fault> {
-    super::read(text).map(|document| document.root)
+    let empty = Node { line: 1, value: Value::Null, role: Role::Plain };
+    Ok(parse(text, &Budget::default())?.pop().map_or(empty, |document| document.root))
 }
 
 fn value(text: &str) -> Value {
@@ -9,19 +10,19 @@ fn value(text: &str) -> Value {
 }
 
 fn plain(text: &str) -> serde_json::Value {
-    crate::normalize::plain(&value(text))
+    value(text).to_json()
 }
 
 #[test]
-fn words_mean_what_they_mean_to_dockers_client() {
+fn scalars_have_the_types_of_dockers_client() {
     for (text, want) in [
-        ("0444", Value::Whole(292)),
-        ("0o17", Value::Whole(15)),
-        ("-0x10", Value::Whole(-16)),
-        ("1_000", Value::Whole(1000)),
-        ("18446744073709551615", Value::Whole(u64::MAX.into())),
-        ("08", Value::Number(8.0)),
-        ("1.50", Value::Number(1.5)),
+        ("0444", Value::Integer(292)),
+        ("0o17", Value::Integer(15)),
+        ("-0x10", Value::Integer(-16)),
+        ("1_000", Value::Integer(1000)),
+        ("18446744073709551615", Value::Integer(u64::MAX.into())),
+        ("08", Value::Float(8.0)),
+        ("1.50", Value::Float(1.5)),
         ("True", Value::Bool(true)),
         ("~", Value::Null),
     ] {
@@ -37,31 +38,50 @@ fn words_mean_what_they_mean_to_dockers_client() {
 }
 
 #[test]
+fn the_liberties_of_go_yaml_are_accepted() {
+    for (text, want) in [
+        ("[\n    'a', # it's\n  b,\n]", json!(["a", "b"])),
+        ("{\n\t\"a\":[1,\n\t2]}", json!({"a": [1, 2]})),
+        ("\"a\n  b\\\nc\"", json!("a bc")),
+        ("'it''s\n\nb'# note", json!("it's\nb")),
+        ("[a, -]", json!(["a", "-"])),
+        (r#""a\'b\\'""#, json!(r"a'b\'")),
+        ("\n    a:\tb", json!({"a": "b"})),
+        ("{!!merge <<: {a: 1}}", json!({"a": 1})),
+    ] {
+        // Brackets and quotes within other scalars must stay as they are.
+        let tree = plain(&format!("a:\n- b: |\n    [\"x\"#\n\n   \n    '\n  c: x\n   \"y [\n  d: {text}\n"));
+        assert_eq!(tree["a"][0], json!({"b": "[\"x\"#\n\n\n'\n", "c": "x \"y [", "d": want}), "{text}");
+    }
+}
+
+#[test]
 fn anchors_and_merge_keys_are_resolved() {
     let text = "x-a: &a {b: 1, c: [1]}\nx-d: &d {b: 2, e: 3}\none: {<<: *a, b: 9}\ntwo:\n  <<: [*a, *d]\nthree: *a\n";
     let tree = plain(text);
-    assert_eq!(tree["one"], serde_json::json!({"b": 9, "c": [1]}));
-    assert_eq!(tree["two"], serde_json::json!({"b": 1, "c": [1], "e": 3}));
+    assert_eq!(tree["one"], json!({"b": 9, "c": [1]}));
+    assert_eq!(tree["two"], json!({"b": 1, "c": [1], "e": 3}));
     assert_eq!(tree["three"], tree["x-a"]);
 }
 
 #[test]
-fn tags_say_what_earlier_files_no_longer_say() {
+fn reset_and_override_tags_are_collected() {
     let text = "a: {b: !reset null, c: !override [1, !override 2]}\nd: !reset {e: 1}\nf: !override {g: 2}\n";
-    let document = super::read(text).unwrap();
-    assert_eq!(document.cleared, [vec!["a", "b"], vec!["a", "c"], vec!["d"], vec!["f"]]);
-    assert_eq!(crate::normalize::plain(&document.root.value), serde_json::json!({"a": {"c": [1, 2]}, "f": {"g": 2}}));
+    let document = parse(text, &Budget::default()).unwrap().remove(0);
+    assert_eq!(document.resets, json!({"a": {"b": true, "c": true}, "d": true, "f": true}));
+    assert_eq!(document.root.value.to_json(), json!({"a": {"c": [1, 2]}, "f": {"g": 2}}));
 }
 
 #[test]
 fn malformed_yaml_is_refused_with_its_line() {
+    let deep_by_alias = format!("a: &a {0}{1}\nb: {0}*a{1}", "[".repeat(60), "]".repeat(60));
     let deep = "[".repeat(200);
     for (text, line, want) in [
         ("a: 1\nb: [", 2, "the YAML is malformed"),
         ("a: 1\nb: 2\na: 3", 3, "the key a is there twice"),
         ("a: &a {}\nb:\n  <<: *a\n  <<: *a\n", 4, "the key << is there twice"),
         ("a:\n  <<: 5", 2, "<< expects a mapping"),
-        ("a: 1\n---\nb: 2", 2, "a second document begins here"),
+        (&deep_by_alias, 2, "more than 100 levels"),
         ("a: !vault x", 1, "the tag !vault is not supported"),
         ("a: &a [*a]", 1, "the alias is part of what it stands for"),
         ("a: !!int x", 1, "'x' is not of the type int"),
@@ -81,7 +101,7 @@ fn aliases_of_aliases_do_not_fill_the_memory() {
         text.push_str(&format!("a{level}: &a{level} [{aliases}]\n"));
     }
     let fault = read(&text).unwrap_err();
-    assert!(fault.reason.contains("with its aliases the file is larger than 33554432 bytes"), "{fault:?}");
+    assert!(fault.reason.contains("the files are larger than"), "{fault:?}");
 }
 
 #[test]
@@ -110,7 +130,7 @@ fn texts_are_written_as_dockers_client_writes_them() {
         ("2026-01-31", "\"2026-01-31\""),
         ("<<", "<<"),
     ] {
-        let written = write(&Written::Map(vec![("k".to_owned(), Written::Text(text.to_owned()))]));
+        let written = write(&Ordered::Map(vec![("k".to_owned(), Ordered::Text(text.to_owned()))]));
         assert_eq!(written, format!("k: {want}\n"));
         assert_eq!(value(&written), value(&format!("k: {want}\n")));
     }
@@ -130,15 +150,15 @@ mod generated {
 
     proptest! {
         #[test]
-        fn no_text_makes_it_panic(text in "[a-c0&*:<\\[\\]{}, \n!'\"|>~-]{0,40}") {
+        fn no_text_makes_it_panic(text in "[a-c0é#\t\\\\&*:<\\[\\]{}, \n!'\"|>~-]{0,40}") {
             let _ = read(&text);
         }
 
         #[test]
         fn written_yaml_is_read_back(text in "[ -~\n\té😀]{0,12}", key in "[a-z0-9. :#-]{1,8}") {
-            let written = write(&Written::Map(vec![(key.clone(), Written::Text(text.clone()))]));
-            let read = read(&written).map(|node| crate::normalize::plain(&node.value));
-            prop_assert_eq!(read.unwrap(), serde_json::json!({key: text}), "{}", written);
+            let written = write(&Ordered::Map(vec![(key.clone(), Ordered::Text(text.clone()))]));
+            let read = read(&written).map(|node| node.value.to_json());
+            prop_assert_eq!(read.unwrap(), json!({key: text}), "{}", written);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The command `shoal stack config`.
 
-use super::files::{FileArgs, Files};
+use super::files::FileArgs;
 use crate::error::CliError;
 use crate::output::print;
 
@@ -16,6 +16,5 @@ pub(crate) struct ConfigArgs {
 
 /// Prints the merged Compose files. Needs no daemon.
 pub(crate) fn run(args: &ConfigArgs) -> Result<(), CliError> {
-    let mut files = Files::read(&args.files)?;
-    print(&files.load(!args.skip_interpolation, shoal_compose::config)?)
+    print(&args.files.load_config(!args.skip_interpolation)?)
 }

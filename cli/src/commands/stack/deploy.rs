@@ -8,7 +8,7 @@ use shoal_protocol::docker_api::{Created, Network, Service, Updated};
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 
-use super::files::{FileArgs, Files};
+use super::files::FileArgs;
 use super::objects;
 use super::rm::remove_all;
 use super::{belongs, of_stack, plan, stack_name, wait};
@@ -58,7 +58,7 @@ enum ResolveImage {
 
 /// Creates or updates the objects of a stack.
 pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliError> {
-    let stack = Files::read(&args.files)?.load(true, |request| shoal_compose::stack(request, &args.stack))?;
+    let stack = args.files.load_stack(Some(&args.stack))?;
     let old: Vec<Service> = client.get(&format!("/services?{}", query(&[of_stack(&args.stack)]))).await?;
     let old = old.into_iter().filter(|service| belongs(&service.spec.labels, &args.stack));
     let old: BTreeMap<String, Service> = old.map(|service| (service.spec.name.clone(), service)).collect();
@@ -88,7 +88,7 @@ pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliErro
         .map(|other| other.service.clone())
         .collect();
     let mut sent = Vec::new();
-    for StackService { mut spec, after } in stack.services {
+    for StackService { mut spec, after, .. } in stack.services {
         for dependency in &after {
             wait::wait(client, &spec.name, dependency).await?;
         }

@@ -1,84 +1,73 @@
-//! Reads Compose files and what they refer to.
+//! The flags that choose Compose files, and the file access for reading them.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
 
-use shoal_compose::{ComposeError, Contents, FILE_BYTES_MAX, FILES_MAX, Request, Source, Step};
+use clap::ValueHint;
+use shoal_compose::{ComposeError, FILE_BYTES_MAX, Request, STDIN, Stack};
 
+use crate::commands::service::warn;
 use crate::error::CliError;
-
-/// The name that stands for standard input.
-const STDIN: &str = "-";
 
 /// Flags of the commands that read Compose files.
 #[derive(Debug, clap::Args)]
 pub(super) struct FileArgs {
-    /// Path to a Compose file, or "-" to read from stdin
-    #[arg(short, long = "compose-file", value_delimiter = ',', value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    /// Path to a Compose file, or "-" to read from stdin [default: compose.yaml and its override file]
+    #[arg(short, long = "compose-file", value_delimiter = ',', value_name = "FILE", value_hint = ValueHint::FilePath)]
     compose_file: Vec<String>,
+    /// Read variables from this file instead of .env
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    env_file: Vec<String>,
+    /// Include the services of this profile
+    #[arg(long, value_name = "NAME")]
+    profile: Vec<String>,
+    /// Resolve relative paths from this directory [default: that of the first file]
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
+    project_directory: Option<String>,
 }
 
-/// The Compose files of a command, with the user's variables.
-#[derive(Debug)]
-pub(super) struct Files {
-    sources: Vec<Source>,
-    environment: BTreeMap<String, String>,
-    contents: Contents,
-}
-
-impl Files {
-    /// Reads the files that the flags name. All paths in them are seen from the directory of the first one.
-    pub(super) fn read(args: &FileArgs) -> Result<Self, CliError> {
-        let Some(first) = args.compose_file.first() else {
-            return Err(CliError::Misused("specify a Compose file (with --compose-file)".to_owned()));
-        };
-        let here =
-            std::env::current_dir().map_err(|error| CliError::Failed(format!("no current directory: {error}")))?;
-        let first = if first == STDIN { here } else { here.join(first).parent().map_or(here, Path::to_path_buf) };
-        let directory = first.to_string_lossy().into_owned();
-        let source = |name: &String| -> Result<Source, CliError> {
-            let content = read(Path::new(name)).map_err(|reason| CliError::Failed(format!("{name}: {reason}")))?;
-            let name = if name == STDIN { "stdin".to_owned() } else { name.clone() };
-            Ok(Source { name, directory: directory.clone(), content })
-        };
-        let sources = args.compose_file.iter().map(source).collect::<Result<_, _>>()?;
-        // A variable that is not UTF-8 cannot be part of a text.
-        let own =
-            std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-        Ok(Self { sources, environment: own.collect(), contents: Contents::new() })
+impl FileArgs {
+    /// Returns the stack that the files describe, and prints warnings. Without a name it has that of the project.
+    pub(super) fn load_stack(&self, name: Option<&str>) -> Result<Stack, CliError> {
+        self.load(|request| shoal_compose::stack(&Request { name, ..request }))
     }
 
-    /// Calls a function until it has all the files that it asks for. Prints its warnings.
-    pub(super) fn load<T, F>(&mut self, fills_variables: bool, function: F) -> Result<T, CliError>
-    where
-        F: Fn(&Request<'_>) -> Result<Step<T>, ComposeError>,
-    {
-        loop {
-            let Self { sources, environment, contents } = self;
-            let request = Request { sources, environment, contents, fills_variables };
-            let path = match function(&request).map_err(|error| CliError::Failed(error.to_string()))? {
-                Step::Read(path) => path,
-                Step::Done(done, warnings) => {
-                    crate::commands::service::warn(&warnings);
-                    return Ok(done);
-                }
-            };
-            if self.contents.len() >= FILES_MAX {
-                return Err(CliError::Failed(format!("the Compose files refer to more than {FILES_MAX} others")));
-            }
-            let content = read(&PathBuf::from(&path)).map_err(Into::into);
-            self.contents.insert(path, content);
-        }
+    /// Returns the merged files as one document, and prints warnings.
+    pub(super) fn load_config(&self, interpolates: bool) -> Result<String, CliError> {
+        self.load(|request| shoal_compose::config(&Request { interpolates, ..request }))
+    }
+
+    fn load<T>(&self, load: impl FnOnce(Request<'_>) -> Result<(T, Vec<String>), ComposeError>) -> Result<T, CliError> {
+        let directory = std::env::current_dir()
+            .map_err(|error| CliError::Failed(format!("failed to find the current directory: {error}")))?;
+        // A variable that is not UTF-8 cannot be part of a spec.
+        let environment =
+            std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+        let loaded = load(Request {
+            files: &self.compose_file,
+            env_files: &self.env_file,
+            profiles: &self.profile,
+            name: None,
+            project_directory: self.project_directory.as_deref(),
+            working_directory: &directory.to_string_lossy(),
+            environment: &environment.collect(),
+            interpolates: true,
+            read_file: &read_file,
+        });
+        let (result, warnings) = loaded.map_err(|error| match error {
+            ComposeError::NoFile => CliError::Misused(error.to_string()),
+            ComposeError::Invalid(_) => CliError::Failed(error.to_string()),
+        })?;
+        warn(&warnings);
+        Ok(result)
     }
 }
 
 /// Reads a file, but at most one byte more than a file may have.
-fn read(path: &Path) -> io::Result<Vec<u8>> {
+fn read_file(path: &str) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
     let limit = FILE_BYTES_MAX as u64 + 1;
-    if path.as_os_str() == STDIN {
+    if path == STDIN {
         io::stdin().lock().take(limit).read_to_end(&mut content)?;
     } else {
         File::open(path)?.take(limit).read_to_end(&mut content)?;

@@ -1,0 +1,113 @@
+//! The legacy reading of a file, that of `docker stack` and shoal 0.2, where it differs from Compose's.
+//!
+//! A service that was deployed that way may get other values from an unchanged file. The user is told which.
+
+use std::collections::BTreeMap;
+
+use serde_json::json;
+use shoal_protocol::spec::ServiceSpec;
+
+/// Keys that the legacy reading ignores, each with the part of the task template that it sets.
+pub(crate) const IGNORED_KEYS: [(&str, &str); 7] = [
+    ("devices", "/ContainerSpec/Devices"),
+    ("oom_score_adj", "/ContainerSpec/OomScoreAdj"),
+    ("privileged", "/ContainerSpec/Privileged"),
+    ("security_opt", "/ContainerSpec/Privileges/AppArmor"),
+    ("security_opt", "/ContainerSpec/Privileges/NoNewPrivileges"),
+    ("security_opt", "/ContainerSpec/Privileges/SELinuxContext"),
+    ("security_opt", "/ContainerSpec/Privileges/Seccomp"),
+];
+
+/// The legacy reading of one service.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Legacy {
+    /// The variables that have another value.
+    pub(crate) environment: BTreeMap<String, String>,
+    /// The words of an `entrypoint` that is written as one text.
+    pub(crate) entrypoint: Option<Vec<String>>,
+    /// The words of a `command` that is written as one text.
+    pub(crate) command: Option<Vec<String>>,
+    /// The keys that it ignores, with what each does now.
+    pub(crate) ignored: Vec<(&'static str, Effect)>,
+    /// True if the restart policy stands for a missing `restart`.
+    pub(crate) has_implied_restart: bool,
+}
+
+/// What a key adds to a spec.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// The part of the task template at this JSON pointer.
+    Setting(&'static str),
+    /// A mount at this target.
+    Mount(String),
+    /// This name in a network.
+    Alias(String),
+    /// A predefined network in place of the stack's.
+    NodeNetwork,
+}
+
+impl Legacy {
+    /// Returns a sentence for each legacy value that a running service has and would lose. Values may be passwords, so
+    /// they are left out.
+    pub(crate) fn changes(&self, running: &ServiceSpec, spec: &ServiceSpec) -> Vec<String> {
+        let old = &running.task_template.container_spec;
+        let new = &spec.task_template.container_spec;
+        let mut changes = Vec::new();
+        let mut report =
+            |what: &str, why: &str| changes.push(format!("{}: {what} gets another value, as {why}", spec.name));
+        let dollars = "$$ in the default of a variable is read as $; write $$$$ to keep it";
+        let is_unescaped = |old: &str, new: &str| old != new && old.replace("$$", "$") == new;
+        let variables: BTreeMap<&str, &str> = new.env.iter().filter_map(|entry| entry.split_once('=')).collect();
+        for (name, value) in old.env.iter().filter_map(|entry| entry.split_once('=')) {
+            let Some(new) = variables.get(name) else { continue };
+            let why = match self.environment.get(name).is_some_and(|legacy| legacy == value) {
+                true if new.is_empty() && !value.starts_with(['"', '\'', '$', ' ']) => {
+                    "an empty value stays empty; write the name alone to take the value from the environment"
+                }
+                true => {
+                    "quotes, comments, blanks and $ in an env_file are read as docker compose reads them; to keep the \
+                     value, put it in single quotes, or give the file 'format: raw'"
+                }
+                false if is_unescaped(value, new) => dollars,
+                false => continue,
+            };
+            report(&format!("the variable {name}"), why);
+        }
+        for (old, new) in [(&running.labels, &spec.labels), (&old.labels, &new.labels)] {
+            for (name, _) in old.iter().filter(|(name, old)| new.get(*name).is_some_and(|new| is_unescaped(old, new))) {
+                report(&format!("the label {name}"), dollars);
+            }
+        }
+        for (key, legacy, old, new) in [
+            ("entrypoint", &self.entrypoint, &old.command, &new.command),
+            ("command", &self.command, &old.args, &new.args),
+        ] {
+            if old.is_empty() && *new == [""] {
+                report(key, "an empty one replaces that of the image; remove the key to keep it");
+            } else if old != new && legacy.as_ref() == Some(old) {
+                report(key, "it is split into words as docker compose splits it; write it as a list to keep it");
+            } else if is_unescaped(&old.join(" "), &new.join(" ")) {
+                report(key, dollars);
+            }
+        }
+        for (key, _) in self.ignored.iter().filter(|(_, effect)| effect.is_in(spec) && !effect.is_in(running)) {
+            changes.push(format!("{}: {key} takes effect now; docker stack and shoal 0.2 ignore it", spec.name));
+        }
+        changes.dedup();
+        changes
+    }
+}
+
+impl Effect {
+    fn is_in(&self, spec: &ServiceSpec) -> bool {
+        let template = &spec.task_template;
+        match self {
+            Self::Setting(pointer) => {
+                json!(template).pointer(pointer).is_some_and(|value| !value.is_null() && value != false && value != 0)
+            }
+            Self::Mount(target) => template.container_spec.mounts.iter().any(|mount| mount.target == *target),
+            Self::Alias(alias) => spec.networks().iter().any(|network| network.aliases.contains(alias)),
+            Self::NodeNetwork => template.node_network() != shoal_protocol::spec::NodeNetwork::Bridge,
+        }
+    }
+}

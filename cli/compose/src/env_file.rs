@@ -5,44 +5,68 @@ use serde_json::{Value as Json, json};
 use crate::budget::VALUE_BYTES;
 use crate::error::Fault;
 use crate::interpolate::{Lookup, Variables};
+use crate::legacy::{LegacyVariable, Rule};
 use crate::reader::Reader;
-use crate::tree::{entries, items, strings, text, texts};
+use crate::tree::{EMPTIED, MERGED, entries, items, strings, text, texts};
 use crate::{dotenv, paths};
 
 /// Adds the contents of a service's files to its `environment` and `labels`, whose own entries win. Returns the
-/// variables that `docker stack` gives another value, with that value.
+/// variables that `docker stack` may give another value.
 pub(crate) fn apply(
     reader: &Reader<'_>,
     service: &mut Json,
     directory: &str,
     project: Lookup<'_, '_>,
-) -> Result<Variables, Fault> {
+) -> Result<Vec<LegacyVariable>, Fault> {
     let mut variables = Variables::new();
-    let mut legacy = Variables::new();
+    let mut raw_variables = Variables::new();
     let lookup = |name: &str| project(name).or_else(|| service["environment"][name].as_str());
     for file in items(&service["env_file"]) {
         let raw = read(reader, file, directory, &lookup, &mut variables);
-        legacy.extend(raw.map_err(|fault| fault.within("env_file"))?);
+        raw_variables.extend(raw.map_err(|fault| fault.within("env_file"))?);
     }
     if service.get("env_file").is_some() {
         service["env_file"] = items(&service["env_file"]).map(|file| file["path"].clone()).collect();
     }
-    legacy.extend(strings(&service["environment"]));
-    // `docker stack` takes an empty value for a missing one.
-    for (name, value) in legacy.iter_mut().filter(|(_, value)| value.is_empty()) {
-        project(name).unwrap_or_default().clone_into(value);
-        reader.budget.charge(value.len())?;
-    }
+    let mut legacy = legacy_variables(reader, service, raw_variables, project)?;
     add_defaults(service, "environment", variables);
-    legacy.retain(|name, value| service["environment"][name].as_str().is_some_and(|new| new != value));
+    legacy.retain(|variable| service["environment"][&variable.name] != variable.value);
 
     let mut labels = Variables::new();
     for path in texts(&service["label_file"]) {
         let path = paths::join(directory, path);
-        dotenv::read(reader, &path, &|_| None, &mut labels).map_err(|fault| fault.within("label_file"))?;
+        let mut added = Variables::new();
+        let earlier = |name: &str| labels.get(name).map(String::as_str);
+        dotenv::read(reader, &path, &earlier, &mut added).map_err(|fault| fault.within("label_file"))?;
+        labels.extend(added);
     }
     add_defaults(service, "labels", labels);
     Ok(legacy)
+}
+
+/// Returns the values that `docker stack` derives from a service's `environment` and its files, which it reads raw.
+fn legacy_variables(
+    reader: &Reader<'_>,
+    service: &Json,
+    raw: Variables,
+    project: Lookup<'_, '_>,
+) -> Result<Vec<LegacyVariable>, Fault> {
+    let own = &service["environment"];
+    let from_files = raw.into_iter().filter_map(|(name, value)| match own.get(&name) {
+        None => Some((name, value, Rule::EnvFile)),
+        Some(_) => service.get(MERGED).map(|_| (name, value, Rule::Precedence)),
+    });
+    let empty = strings(own).into_iter().filter(|(_, value)| value.is_empty());
+    let empty = empty.chain(strings(&service[EMPTIED])).map(|(name, value)| (name, value, Rule::Empty));
+    let resolve = |(name, value, rule): (String, String, Rule)| match project(&name).filter(|_| value.is_empty()) {
+        Some(value) => reader.budget.charge(value.len()).map(|()| LegacyVariable {
+            name,
+            value: value.to_owned(),
+            rule: Rule::Empty,
+        }),
+        None => Ok(LegacyVariable { name, value, rule }),
+    };
+    from_files.chain(empty).map(resolve).collect()
 }
 
 /// Adds the variables of one entry of `env_file`. Returns them as `docker stack` reads them.

@@ -79,7 +79,9 @@ impl<'a, 'v> Interpolator<'a, 'v> {
                     expanded.push_str(&self.variable(name, operator, argument, depth)?);
                 }
                 None => {
-                    return Err(Fault::new(format!("invalid interpolation format in '{text}': write $$ for a plain $")));
+                    return Err(Fault::new(format!(
+                        "invalid interpolation format in '{text}': write $$ for a plain $"
+                    )));
                 }
             }
         }

@@ -22,7 +22,9 @@ pub(crate) const IGNORED_KEYS: [(&str, &str); 7] = [
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Legacy {
     /// The variables that have another value.
-    pub(crate) environment: BTreeMap<String, String>,
+    pub(crate) environment: Vec<LegacyVariable>,
+    /// The targets of volumes that have another name, with that name.
+    pub(crate) volumes: BTreeMap<String, String>,
     /// The words of an `entrypoint` that is written as one text.
     pub(crate) entrypoint: Option<Vec<String>>,
     /// The words of a `command` that is written as one text.
@@ -31,6 +33,37 @@ pub struct Legacy {
     pub(crate) ignored: Vec<(&'static str, Effect)>,
     /// True if the restart policy stands for a missing `restart`.
     pub(crate) has_implied_restart: bool,
+}
+
+/// A variable with its legacy value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct LegacyVariable {
+    pub(crate) name: String,
+    pub(crate) value: String,
+    pub(crate) rule: Rule,
+}
+
+/// The rule of Compose by which a variable has another value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Rule {
+    EnvFile,
+    Empty,
+    Precedence,
+}
+
+impl Rule {
+    fn explanation(self) -> &'static str {
+        match self {
+            Self::EnvFile => {
+                "quotes, comments, blanks and $ in an env_file are read as docker compose reads them; to keep the \
+                 value, put it in single quotes, or give the file 'format: raw'"
+            }
+            Self::Empty => {
+                "an empty value stays empty, whatever the environment or an earlier file has; write the value"
+            }
+            Self::Precedence => "environment wins over env_file, also over that of a later file",
+        }
+    }
 }
 
 /// What a key adds to a spec.
@@ -58,20 +91,17 @@ impl Legacy {
         let dollars = "$$ in the default of a variable is read as $; write $$$$ to keep it";
         let is_unescaped = |old: &str, new: &str| old != new && old.replace("$$", "$") == new;
         let variables: BTreeMap<&str, &str> = new.env.iter().filter_map(|entry| entry.split_once('=')).collect();
+        let rules: BTreeMap<_, _> = self.environment.iter().map(|old| ((&*old.name, &*old.value), old.rule)).collect();
         for (name, value) in old.env.iter().filter_map(|entry| entry.split_once('=')) {
-            let Some(new) = variables.get(name) else { continue };
-            let why = match self.environment.get(name).is_some_and(|legacy| legacy == value) {
-                true if new.is_empty() && !value.starts_with(['"', '\'', '$', ' ']) => {
-                    "an empty value stays empty; write the name alone to take the value from the environment"
-                }
-                true => {
-                    "quotes, comments, blanks and $ in an env_file are read as docker compose reads them; to keep the \
-                     value, put it in single quotes, or give the file 'format: raw'"
-                }
-                false if is_unescaped(value, new) => dollars,
-                false => continue,
-            };
-            report(&format!("the variable {name}"), why);
+            if let Some(rule) = rules.get(&(name, value)) {
+                report(&format!("the variable {name}"), rule.explanation());
+            } else if variables.get(name).is_some_and(|new| is_unescaped(value, new)) {
+                report(&format!("the variable {name}"), dollars);
+            }
+        }
+        for mount in old.mounts.iter().filter(|mount| self.volumes.get(&mount.target) == Some(&mount.source)) {
+            let why = format!("an earlier file names it; to keep its data, give it 'name: {}'", mount.source);
+            report(&format!("the name of the volume at {}", mount.target), &why);
         }
         for (old, new) in [(&running.labels, &spec.labels), (&old.labels, &new.labels)] {
             for (name, _) in old.iter().filter(|(name, old)| new.get(*name).is_some_and(|new| is_unescaped(old, new))) {

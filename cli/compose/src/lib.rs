@@ -1,4 +1,4 @@
-//! Reads Compose files into the specs of a stack. The package does no I/O: the caller passes a function that reads files.
+//! Reads Compose files into the specs of a stack. It does no I/O: the caller passes a function that reads files.
 //!
 //! Each file is parsed (`yaml`), gets its variables (`interpolate`), and is checked and rewritten in the long syntax
 //! (`schema`, `normalize`). `load` follows `include` and `extends` and merges the files (`merge`). `project` finds the

@@ -13,7 +13,7 @@ use crate::reader::{ComposeFile, Reader};
 use crate::schema::{FILE, SERVICE};
 use crate::tree::{VARIABLE_VALUE, entries, entries_mut, items, remove, text, texts};
 use crate::yaml::{Node, Value};
-use crate::{dotenv, merge, paths};
+use crate::{budget, dotenv, merge, paths};
 
 /// Upper bound on the nesting of includes, and on a chain of services that extend each other.
 const DEPTH_MAX: usize = 32;
@@ -81,11 +81,15 @@ impl<'a> Loader<'a> {
                     // `docker stack config` prints the version of the first file.
                     remove(&mut tree, "version");
                 }
+                for (key, _) in entries(&tree["services"]) {
+                    // Merging goes through the earlier ports.
+                    self.reader.budget.charge(budget::size(&merged["services"][key]["ports"]))?;
+                }
                 merge::reset(&mut merged, &document.resets);
                 merge::merge_object(&mut merged, tree, FILE);
             }
         }
-        self.resolve_variables(&mut merged, origin.scope)?;
+        self.resolve_variables(&mut merged, origin.scope, depth == 0)?;
         Ok(merged)
     }
 
@@ -184,7 +188,7 @@ impl<'a> Loader<'a> {
             }
         };
         merge::reset(&mut base, &resets["services"][key]);
-        merge::merge_object(&mut base, service, SERVICE);
+        merge::merge_definition(&mut base, service, SERVICE);
         Ok(base)
     }
 
@@ -205,7 +209,7 @@ impl<'a> Loader<'a> {
             let mut service = Normalizer(&self.reader.budget).object(&node, SERVICE).map_err(in_file)?;
             self.resolver(origin).service(&mut service).map_err(in_file)?;
             merge::reset(&mut merged, &document.resets["services"][key]);
-            merge::merge_object(&mut merged, service, SERVICE);
+            merge::merge_definition(&mut merged, service, SERVICE);
             resets = Some(&document.resets);
         }
         Ok((merged, resets.ok_or_else(|| no_service(key, &file.name))?))
@@ -221,7 +225,8 @@ impl<'a> Loader<'a> {
             interpolator.tree(&mut node)?;
             for name in interpolator.unset {
                 self.reader.warn(format!(
-                    "the variable {name} is not set, so it is replaced by an empty text; set it, or write $$ for a plain $"
+                    "the variable {name} is not set, so it is replaced by an empty text; set it, \
+                     or write $$ for a plain $"
                 ));
             }
         }
@@ -229,7 +234,7 @@ impl<'a> Loader<'a> {
     }
 
     /// Fills in the variables that services, builds, secrets and configs name without a value.
-    fn resolve_variables(&self, tree: &mut Json, scope: &Scope) -> Result<(), Fault> {
+    fn resolve_variables(&self, tree: &mut Json, scope: &Scope, is_root: bool) -> Result<(), Fault> {
         let resolve = |name: &str, value: &mut Json| -> Result<(), Fault> {
             if let Some(found) = scope.get(name).filter(|_| value.is_null()) {
                 self.reader.budget.charge(found.len())?;
@@ -239,7 +244,8 @@ impl<'a> Loader<'a> {
         };
         for (_, service) in entries_mut(tree, "services") {
             entries_mut(service, "environment").try_for_each(|(name, value)| resolve(name, value))?;
-            if let Some(build) = service.get_mut("build") {
+            // Compose does not take build arguments from the `.env` of an included project.
+            if let Some(build) = service.get_mut("build").filter(|_| is_root) {
                 entries_mut(build, "args").try_for_each(|(name, value)| resolve(name, value))?;
             }
         }

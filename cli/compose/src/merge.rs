@@ -9,7 +9,7 @@ use serde_json::Value as Json;
 use shoal_protocol::spec::mount::clean_path;
 
 use crate::schema::{FILE, Field, Kind, find};
-use crate::tree::{entries, entries_mut, items, remove, text};
+use crate::tree::{EMPTIED, INHERITS_NAME, MERGED, entries, entries_mut, items, remove, text};
 
 /// Removes the values that a later file tags with `!reset` or `!override`; see [`crate::yaml::Document::resets`].
 pub(crate) fn reset(base: &mut Json, resets: &Json) {
@@ -32,23 +32,30 @@ pub(crate) fn import(tree: &mut Json, mut included: Json, resets: &Json) {
                 continue;
             }
             reset(object, resets);
-            merge_object(object, tree[section][key].take(), fields);
+            merge_definition(object, tree[section][key].take(), fields);
             tree[section][key] = object.take();
         }
     }
 }
 
+/// Merges a service or top-level object over another one, and notes where `docker stack` would get another result.
+pub(crate) fn merge_definition(base: &mut Json, over: Json, fields: &[Field]) {
+    if base.is_object() && over.is_object() {
+        base[MERGED] = true.into();
+        base[INHERITS_NAME] = (over["name"].is_null() && over["external"].is_null()).into();
+        for (name, _) in entries(&over["environment"]).filter(|(_, value)| text(value).is_empty()) {
+            base[EMPTIED][name] = base["environment"][name].clone();
+        }
+    }
+    merge_object(base, over, fields);
+}
+
 /// Merges an object with these fields over another one.
 pub(crate) fn merge_object(base: &mut Json, over: Json, fields: &[Field]) {
-    let is_merged = base.is_object() && over.is_object();
     merge_entries(base, over, |key, old, new| match find(fields, key) {
         Some(field) => merge_field(old, new, field),
         None => merge_any(old, new),
     });
-    // `docker stack` sorts the mounts of a merged service. Their order means nothing, but another one replaces tasks.
-    if is_merged && let Some(Json::Array(mounts)) = base.get_mut("volumes") {
-        mounts.sort_by(|one, other| text(&one["target"]).cmp(text(&other["target"])));
-    }
 }
 
 /// Keeps one item of a list for each identity: the last one, at the index of the first.
@@ -90,7 +97,7 @@ fn merge_field(old: &mut Json, mut new: Json, field: &Field) {
         Kind::Environment | Kind::Ulimits => merge_entries(old, new, |_, old, new| *old = new),
         Kind::Object(_) if field.name == "logging" && has_other_driver() => *old = new,
         Kind::Object(fields) | Kind::Shorthand(fields) => merge_object(old, new, fields),
-        Kind::Named(fields) => merge_entries(old, new, |_, old, new| merge_object(old, new, fields)),
+        Kind::Named(fields) => merge_entries(old, new, |_, old, new| merge_definition(old, new, fields)),
         Kind::DependsOn if old.is_array() != new.is_array() => {
             for list in [&mut *old, &mut new].into_iter().filter(|value| value.is_array()) {
                 let started = serde_json::json!({"condition": "service_started", "required": true});

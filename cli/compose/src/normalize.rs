@@ -9,7 +9,7 @@ use crate::budget::Budget;
 use crate::error::Fault;
 use crate::merge::deduplicate;
 use crate::schema::{Field, Kind, find};
-use crate::tree::INTERNAL_PREFIX;
+use crate::tree::{INTERNAL_PREFIX, MERGED, text, texts};
 use crate::yaml::{NO_BREAK_SPACE, NO_BREAK_SPACE_HINT, Node, Value, as_text, parse_integer};
 
 mod short_syntax;
@@ -62,7 +62,7 @@ impl Normalizer<'_> {
             (Kind::Mounts, _) => list(node, |item| self.mount(item)),
             (Kind::Devices, _) => list(node, |item| self.device(item)),
             (Kind::Networks, Value::List(_)) => {
-                Ok(crate::tree::texts(&self.value(node, &Kind::Texts)?).map(|name| (name, Json::Null)).collect())
+                Ok(texts(&self.value(node, &Kind::Texts)?).map(|name| (name, Json::Null)).collect())
             }
             (Kind::Networks, _) => {
                 named(node, |item| if item.value == Value::Null { Ok(Json::Null) } else { object(item) })
@@ -106,6 +106,12 @@ pub(crate) fn finish(object: &mut Json, fields: &[Field]) {
         }
         !value.is_null() && (field.keeps_zero || !is_zero(value, &field.kind))
     });
+    // `docker stack` sorts the mounts of a merged service. Their order means nothing, but another one replaces tasks.
+    if entries.contains_key(MERGED)
+        && let Some(Json::Array(mounts)) = entries.get_mut("volumes")
+    {
+        mounts.sort_by(|one, other| text(&one["target"]).cmp(text(&other["target"])));
+    }
 }
 
 /// Normalizes each item of a list.

@@ -1,4 +1,4 @@
-//! A Compose project: finds its files, variables and name, and applies profiles to the merged files. Source: compose-go,
+//! A Compose project: finds its files, variables and name, and applies profiles. Source: compose-go,
 //! `cli/options.go`, `types/project.go`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -255,9 +255,7 @@ fn split_command(
         ));
     }
     if split.has_comment {
-        warn(
-            "has a comment after '#', which is dropped, while docker compose passes it on; remove it, or put it in quotes",
-        );
+        warn("has a comment after '#', which is dropped, while docker compose passes it on; remove it, or quote it");
     }
     if line.contains(yaml::NO_BREAK_SPACE) {
         warn(

@@ -10,6 +10,12 @@ pub(crate) const INTERNAL_PREFIX: char = '#';
 pub(crate) const WRITTEN_SOURCE: &str = "#source";
 /// In a mount: true if it was written in the short syntax.
 pub(crate) const SHORT_SYNTAX: &str = "#short";
+/// In a service: true if it was merged from several definitions.
+pub(crate) const MERGED: &str = "#merged";
+/// In a merged service: the variables that a later definition emptied, with their earlier values.
+pub(crate) const EMPTIED: &str = "#emptied";
+/// In a merged top-level object: true if its last definition does not name it.
+pub(crate) const INHERITS_NAME: &str = "#inherits-name";
 /// In a secret or config: the value of its variable.
 pub(crate) const VARIABLE_VALUE: &str = "#value";
 

@@ -69,7 +69,7 @@ pub(super) fn convert(
     }))
 }
 
-/// Returns a variable as `NAME=VALUE`. Nodes expand Swarm's templates in values, so those of the application are escaped.
+/// Returns a variable as `NAME=VALUE`. Nodes expand Swarm's templates in values, so the application's are escaped.
 fn variable(name: &str, value: &Json) -> Result<String, Fault> {
     let Some(value) = value.as_str() else { return Ok(name.to_owned()) };
     let variable = format!("{name}={value}");

@@ -10,7 +10,7 @@ use super::Context;
 use crate::error::Fault;
 use crate::legacy::{Effect, Legacy};
 use crate::stack::Bind;
-use crate::tree::{SHORT_SYNTAX, WRITTEN_SOURCE, items, strings, text, texts};
+use crate::tree::{INHERITS_NAME, SHORT_SYNTAX, WRITTEN_SOURCE, items, strings, text, texts};
 
 /// The keys with the options of one type of mount each.
 const OPTIONS: [&str; 5] = ["bind", "cluster", "image", "tmpfs", "volume"];
@@ -19,6 +19,11 @@ pub(super) fn convert(context: &Context<'_>, service: &Json, legacy: &mut Legacy
     let mut mounts = Vec::new();
     for (index, entry) in items(&service["volumes"]).enumerate() {
         mounts.push(mount(context, entry).map_err(|fault| fault.at(index).within("volumes"))?);
+        let key = text(&entry["source"]);
+        let scoped = format!("{}_{key}", context.project.name);
+        if context.tree["volumes"][key][INHERITS_NAME] == true && context.name("volumes", key) != scoped {
+            legacy.volumes.insert(text(&entry["target"]).to_owned(), scoped);
+        }
     }
     let mut targets: BTreeSet<String> = mounts.iter().map(|mount| clean_path(text(&mount["Target"]))).collect();
     let shm =
@@ -58,8 +63,8 @@ fn mount(context: &Context<'_>, mount: &Json) -> Result<Json, Fault> {
     if let Some(other) = OPTIONS.iter().find(|other| **other != kind && !mount[**other].is_null()) {
         return Err(Fault::new(format!("{other} options are incompatible with type {kind}; remove them")));
     }
-    let mut converted = json!({"Type": kind, "Source": source, "Target": mount["target"], "ReadOnly": mount["read_only"],
-        "Consistency": mount["consistency"]});
+    let mut converted = json!({"Type": kind, "Source": source, "Target": mount["target"],
+        "ReadOnly": mount["read_only"], "Consistency": mount["consistency"]});
     let options = &mount[kind];
     match kind {
         "volume" if !source.is_empty() => {
@@ -104,7 +109,7 @@ fn tmpfs(target: &str, options: &str) -> Result<Json, Fault> {
         match option.splitn(2, '=').collect::<Vec<_>>()[..] {
             ["" | "defaults" | "rw" | "noexec" | "nosuid" | "nodev"] => {}
             ["ro"] => mount["ReadOnly"] = true.into(),
-            ["size", size] => {
+            ["size", size] if !size.ends_with('%') => {
                 mount["TmpfsOptions"]["SizeBytes"] = size.parse::<Bytes>().map_err(|_| invalid("size=64m"))?.0.into();
             }
             ["mode", mode] => {

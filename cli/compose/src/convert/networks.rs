@@ -57,7 +57,7 @@ pub(super) fn node_network(service: &Json) -> Option<&str> {
 
 /// Returns the names that `links` give a service, by the keys of the service and the network.
 ///
-/// With Compose only the linking container knows such a name. Here the whole network does, so it has to be unique there.
+/// With Compose only the linking container knows such a name. Here the whole network does, so it must be unique.
 pub(super) fn link_aliases<'a>(
     reader: &Reader<'_>,
     tree: &'a Json,

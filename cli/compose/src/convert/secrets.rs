@@ -43,7 +43,10 @@ pub(super) fn convert(context: &Context<'_>, kind: Kind) -> Result<Vec<FileBody>
         };
         let is_one_line = data.iter().filter(|byte| **byte == b'\n').count() <= 1;
         if kind == Kind::Secret && is_one_line && (data.starts_with("\u{feff}".as_bytes()) || data.ends_with(b"\r\n")) {
-            context.warn(key, "the secret has a byte order mark or CRLF, which a program takes for part of a password; save it without");
+            context.warn(
+                key,
+                "the secret has a byte order mark or CRLF, which become part of a password; save it without",
+            );
         }
         bodies.push(FileBody {
             name: context.name(section, key),

@@ -52,7 +52,7 @@ fn spec(context: &Context<'_>, key: &str, service: &Json, legacy: &mut Legacy) -
         "Placement": placement(&deploy["placement"]),
         "RestartPolicy": restart_policy(context, key, service, legacy)?,
         "Networks": networks::attachments(context, key, service, legacy)?,
-        "LogDriver": service.get("logging").map(|logging| json!({"Name": logging["driver"], "Options": logging["options"]})),
+        "LogDriver": service.get("logging").map(|log| json!({"Name": log["driver"], "Options": log["options"]})),
     });
     template["ContainerSpec"] = container::convert(context, key, service, &image, legacy)?;
     let mut labels = context.labels(&deploy["labels"]);

@@ -1,8 +1,8 @@
 //! Rewrites the lenient YAML of Docker's clients (go-yaml) as strict YAML 1.2, line for line.
 //!
 //! go-yaml does not check the indentation within brackets and quotes. It also accepts a tab after a colon, a comment
-//! without a space before it, a lone `-` in brackets, and the escape `\'`. This scanner only finds where tokens begin and
-//! end, and leaves all errors to the parser.
+//! without a space before it, a lone `-` in brackets, and the escape `\'`. This scanner only finds where tokens begin
+//! and end, and leaves all errors to the parser.
 
 /// Upper bound on the rewritten text in bytes, since indentation makes it grow.
 const OUTPUT_BYTES_MAX: usize = 16 << 20;

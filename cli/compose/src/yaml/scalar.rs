@@ -1,4 +1,4 @@
-//! Resolves YAML scalars to their types. Source: yaml.org/spec/1.2.2, core schema; go-yaml 3, which Docker's client uses.
+//! Resolves YAML scalars to their types. Source: yaml.org/spec/1.2.2, core schema; go-yaml 3.
 
 use saphyr_parser::Tag;
 

@@ -8,7 +8,7 @@ use serde_json::{Value as Json, json};
 
 use crate::error::Fault;
 use crate::interpolate::{Interpolator, Variables};
-use crate::normalize::Normalizer;
+use crate::normalize::{self, Normalizer};
 use crate::reader::{ComposeFile, Reader};
 use crate::schema::{FILE, SERVICE};
 use crate::tree::{VARIABLE_VALUE, entries, entries_mut, items, remove, text, texts};
@@ -89,6 +89,7 @@ impl<'a> Loader<'a> {
                 merge::merge_object(&mut merged, tree, FILE);
             }
         }
+        normalize::add_defaults(&mut merged);
         self.resolve_variables(&mut merged, origin.scope, depth == 0)?;
         Ok(merged)
     }

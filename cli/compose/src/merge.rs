@@ -80,8 +80,8 @@ fn identity(item: &Json, field: &Field) -> Option<String> {
         "ports" => format!("{} {} {:?}", item["host_ip"], item["target"], published(item)),
         "devices" if matches!(field.kind, Kind::Devices) => text(&item["target"]).to_owned(),
         "tmpfs" => clean_path(text(item).split(':').next()?),
-        "aliases" | "cap_add" | "cap_drop" | "dns" | "dns_opt" | "dns_search" | "expose" | "extra_hosts" | "links"
-        | "profiles" | "tags" => text(item).to_owned(),
+        "aliases" | "cap_add" | "cap_drop" | "dns" | "dns_opt" | "dns_search" | "expose" | "extra_hosts"
+        | "label_file" | "links" | "profiles" | "tags" => text(item).to_owned(),
         _ => return None,
     })
 }

@@ -9,7 +9,7 @@ use crate::budget::Budget;
 use crate::error::Fault;
 use crate::merge::deduplicate;
 use crate::schema::{Field, Kind, find};
-use crate::tree::{INTERNAL_PREFIX, MERGED, text, texts};
+use crate::tree::{INTERNAL_PREFIX, MERGED, entries_mut, text, texts};
 use crate::yaml::{NO_BREAK_SPACE, NO_BREAK_SPACE_HINT, Node, Value, as_text, parse_integer};
 
 mod short_syntax;
@@ -84,7 +84,16 @@ impl Normalizer<'_> {
     }
 }
 
-/// Removes duplicates and values that say nothing from a merged object, and fills in the defaults of `depends_on`.
+/// Fills in the defaults of `depends_on` in a project. They must not override the values of its earlier files.
+pub(crate) fn add_defaults(tree: &mut Json) {
+    let dependencies = entries_mut(tree, "services").flat_map(|(_, service)| entries_mut(service, "depends_on"));
+    for dependency in dependencies.filter_map(|(_, dependency)| dependency.as_object_mut()) {
+        dependency.entry("condition").or_insert(json!("service_started"));
+        dependency.entry("required").or_insert(json!(true));
+    }
+}
+
+/// Removes duplicates and values that say nothing from a merged object.
 pub(crate) fn finish(object: &mut Json, fields: &[Field]) {
     let Json::Object(entries) = object else { return };
     entries.retain(|name, value| {
@@ -94,12 +103,6 @@ pub(crate) fn finish(object: &mut Json, fields: &[Field]) {
         match (&field.kind, &mut *value) {
             // An empty item comes from a variable without a value.
             (Kind::TextsOrOne, Json::Array(items)) => items.retain(|item| item != ""),
-            (Kind::DependsOn, Json::Object(dependencies)) => {
-                for dependency in dependencies.values_mut().filter_map(Json::as_object_mut) {
-                    dependency.entry("condition").or_insert(json!("service_started"));
-                    dependency.entry("required").or_insert(json!(true));
-                }
-            }
             (_, Json::Array(items)) => items.iter_mut().for_each(|item| finish(item, nested)),
             (kind, Json::Object(items)) if kind.is_keyed() => items.values_mut().for_each(|item| finish(item, nested)),
             (_, value) => finish(value, nested),

@@ -8,6 +8,7 @@ use super::*;
 use crate::schema::Kind;
 
 mod compose_keys;
+mod mutated_files;
 mod reading;
 
 /// A project in `/srv/app`.
@@ -130,7 +131,7 @@ fn a_small_service_is_what_dockers_client_sends() {
     let want = json!({"Name": "st_web", "Labels": labels, "Mode": {"Replicated": {}}, "EndpointSpec": {"Mode": "vip"},
         "TaskTemplate": {"ContainerSpec": {"Image": "a", "Labels": own, "Privileges": {}, "Isolation": "default"}, "Resources": {},
             "Placement": {}, "Networks": [{"Target": "st_default", "Aliases": ["web"]}], "ForceUpdate": 0}});
-    assert_eq!(Case::of(&[&(web("") + "version: '3.8'")]).spec(), want);
+    assert_eq!(Case::of(&[&web("")]).spec(), want);
 }
 
 #[test]
@@ -427,7 +428,8 @@ fn every_key_has_an_effect_or_a_warning() {
         let value = values.iter().find(|(name, _)| *name == field.name).map_or(usual, |(_, value)| value);
         match Case::of(&[&web(&format!("{}: {value}", field.name))]).stack() {
             Ok((stack, warnings)) => {
-                let has_effect = stack.services != base.services || !warnings.is_empty();
+                let is_same = |service: &StackService| service.spec == base.services[0].spec && service.build.is_none();
+                let has_effect = !stack.services.iter().any(is_same) || !warnings.is_empty();
                 assert!(has_effect, "{}: {value} is forgotten", field.name);
             }
             Err(reason) => {
@@ -464,46 +466,4 @@ fn files_for_docker_compose_are_read() {
     assert_eq!(container("st_more")["Mounts"][0]["Source"], "/srv/app/sub/d");
     let circle = Case::of(&["services: {a: {image: x, extends: b}, b: {image: x, extends: a}}"]).refusal();
     assert!(circle.contains("is it a circle?"), "{circle}");
-}
-
-mod generated {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    const VALUES: [&str; 14] =
-        ["", "5", "-1", "x", "~", "true", "1.5", "[]", "{}", "[x]", "[5, {x: y}]", "{x: y}", "{x: [1]}", "!reset []"];
-
-    /// Replaces the values of some lines, or what follows the last colon in them.
-    fn change(text: &str, places: &[(usize, usize, bool)]) -> String {
-        let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
-        for (line, value, is_last) in places {
-            let index = line % lines.len();
-            let line = &mut lines[index];
-            let colon = if *is_last { line.rfind(": ") } else { line.find(": ") };
-            let end = colon.map_or(line.trim_end_matches(':').len(), |colon| colon);
-            line.truncate(end);
-            line.push_str(&format!(": {}", VALUES[*value]));
-        }
-        lines.join("\n")
-    }
-
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(64))]
-
-        #[test]
-        fn no_file_makes_it_panic(
-            one in prop::collection::vec((0usize..500, 0..VALUES.len(), any::<bool>()), 0..4),
-            other in prop::collection::vec((0usize..500, 0..VALUES.len(), any::<bool>()), 0..4),
-        ) {
-            // The printed form has each setting on a line of its own.
-            let files = [include_str!("../tests/files/merged.out"), include_str!("../tests/files/whole.out")];
-            let texts = [change(files[0], &one), change(files[1], &other)];
-            let case = Case::of(&[&texts[0], &texts[1]]).with("/srv/app/web.env", "A=1").with("/srv/app/conf", "x");
-            let case = case.with("/run/sec", "x");
-            let _ = case.load(config);
-            let stack = case.stack();
-            prop_assert!(stack.is_ok() || !one.is_empty() || !other.is_empty(), "{stack:?}");
-        }
-    }
 }

@@ -158,7 +158,7 @@ fn restart_policy(context: &Context<'_>, key: &str, service: &Json, legacy: &mut
             legacy.ignored.push(("restart: no", Effect::Setting("/RestartPolicy")));
             Ok(json!({"Condition": "none"}))
         }
-        "" if context.is_for_swarm || !service["deploy"].is_null() => Ok(Json::Null),
+        "" if context.is_for_swarm || !may_be_one_off(service) => Ok(Json::Null),
         // As with Compose, a command that has done its work does not run again. A task that fails is still replaced.
         "" => {
             legacy.has_implied_restart = true;
@@ -171,6 +171,13 @@ fn restart_policy(context: &Context<'_>, key: &str, service: &Json, legacy: &mut
         "on-failure" => Ok(json!({"Condition": "on-failure", "MaxAttempts": attempts})),
         other => Err(fault(format!("unknown policy '{other}', expected no, always, on-failure or unless-stopped"))),
     }
+}
+
+/// Returns true for a service with a command of its own and no sign of being a server. A server has to restart even
+/// after status 0, which is how it exits when something outside of the cluster stops it.
+fn may_be_one_off(service: &Json) -> bool {
+    let has = |key: &&str| !service[key].is_null();
+    ["command", "entrypoint"].iter().any(has) && !["deploy", "expose", "healthcheck", "ports"].iter().any(has)
 }
 
 fn update_config(config: &Json) -> Json {

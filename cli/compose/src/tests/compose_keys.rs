@@ -22,6 +22,17 @@ fn keys_of_compose_reach_the_spec_without_a_warning() {
         ),
         ("shm_size: 1kb", "/ContainerSpec/Mounts", tmpfs("/dev/shm", json!({"SizeBytes": 1024, "Mode": 0o1777}))),
         ("shm_size: 1g\nvolumes: ['/a:/dev/shm', '/b:/dev/shm/']", "/ContainerSpec/Mounts/0/Source", json!("/b")),
+        ("privileged: true", "/ContainerSpec/Privileged", json!(true)),
+        (
+            "devices: ['/dev/a:r']",
+            "/ContainerSpec/Devices",
+            json!([{"PathOnHost": "/dev/a", "PathInContainer": "/dev/a", "CgroupPermissions": "r"}]),
+        ),
+        (
+            "tmpfs: /t:exec,uid=7,size=5%",
+            "/ContainerSpec/Mounts",
+            tmpfs("/t", json!({"Options": [["exec"], ["uid", "7"], ["size", "5%"]]})),
+        ),
         ("entrypoint: []", "/ContainerSpec/Command", json!([""])),
         ("extra_hosts: {a: [1.1.1.1, '::1']}", "/ContainerSpec/Hosts", json!(["1.1.1.1 a", "::1 a"])),
         (
@@ -33,8 +44,8 @@ fn keys_of_compose_reach_the_spec_without_a_warning() {
         ("mem_limit: -1\npids_limit: -1\ncpu_quota: 50000", "/Resources/Limits", json!({"NanoCPUs": 500_000_000})),
         ("deploy: {restart_policy: {condition: unless-stopped}}", "/RestartPolicy/Condition", json!("any")),
         ("restart: no", "/RestartPolicy/Condition", json!("none")),
-        ("", "/RestartPolicy/Condition", json!("on-failure")),
-        ("deploy: {replicas: 1}", "/RestartPolicy", Json::Null),
+        ("command: a", "/RestartPolicy/Condition", json!("on-failure")),
+        ("command: a\nports: [80]", "/RestartPolicy", Json::Null),
     ] {
         let case = Case::of(&[&web(keys)]);
         assert_eq!(case.spec()["TaskTemplate"].pointer(pointer).unwrap_or(&Json::Null), &want, "{keys}");
@@ -127,8 +138,20 @@ fn values_that_docker_stack_reads_differently_are_named() {
         );
         assert!(new.reinterpreted(&new.spec).is_empty(), "{keys}");
     }
-    let running = service(&(web("") + "version: '3'")).spec;
-    let mut new = service(&web(""));
+    let running = service(&(web("command: a") + "version: '3'")).spec;
+    let mut new = service(&web("command: a"));
     new.keep_defaults_of(&running);
     assert_eq!(new.spec, running);
+}
+
+#[test]
+fn values_that_docker_stack_merges_differently_are_named() {
+    let service = |texts: &[&str]| Case::of(texts).with("/srv/app/e", "B=2").stack().unwrap().0.services.remove(0);
+    let base = web("environment: [A=1, B=1]\nvolumes: ['v:/v']") + "volumes: {v: {name: other}}";
+    let over = web("environment: [A=]\nenv_file: e") + "volumes: {v: }";
+    let running = service(&[&(web("environment: [A=1, B=2]\nvolumes: ['v:/v']") + "volumes: {v: }")]).spec;
+    let changes = service(&[&base, &over]).reinterpreted(&running).concat();
+    for want in ["A gets another value, as an empty", "B gets another value, as environment wins", "'name: st_v'"] {
+        assert!(changes.contains(want), "{changes}");
+    }
 }

@@ -1,10 +1,10 @@
-//! Published ports: listens on every port of the route table, and forwards connections and datagrams to healthy tasks
-//! on any node.
+//! The ingress (Docker's routing mesh): listens on published ports and proxies TCP and UDP to healthy tasks on any
+//! node.
 //!
-//! Pure modules make the decisions: [`shoal_control::balance`] chooses the backend, [`shoal_control::connections`]
-//! chooses the connection to end when there are too many, and [`shoal_control::flows`] ends flows of datagrams. This
-//! module opens sockets, relays bytes and reports ports that it could not open. Its owner computes the route table and
-//! carries the tunnels to other nodes.
+//! Pure modules make the decisions: [`shoal_control::load_balancer`] chooses the backend,
+//! [`shoal_control::connections`] chooses the connection to end when there are too many, and [`shoal_control::flows`]
+//! ends flows of datagrams. This module opens sockets, relays bytes and reports ports that it could not open. Its owner
+//! computes the route table and carries the tunnels to other nodes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,7 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use shoal_control::flows::{FLOWS_MAX, Flows};
 use shoal_control::quota::Limits;
 use shoal_control::routes::{Backend, Route, RouteTable};
-use shoal_network::room::Room;
+use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::spec::{PortSettings, PublishedPort, Transport};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, ServiceId, TaskId, Time};
@@ -45,13 +45,13 @@ pub use forwarders::Forwarders;
 
 use crate::connection_tracker::{Connection, ConnectionTracker};
 use metrics::IngressMetrics;
-use permit::Places;
+use permit::ConnectionPool;
 use port::Port;
 use tunnel::TunnelError;
 use udp::Upstream;
 
-/// Maximum number of client connections that a node forwards. Beyond that, each new one ends one that exceeds a share
-/// or is idle.
+/// Maximum number of client connections that a node forwards. Beyond that, a new connection evicts one that is idle or
+/// exceeds its source's share.
 pub const CONNECTIONS_MAX: usize = 8192;
 
 /// Maximum number of tunnels that a node serves for others. More are refused as busy, and the other node tries another
@@ -61,7 +61,7 @@ pub const TUNNELS_MAX: usize = 8192;
 /// Maximum number of flows of datagrams that a node serves for others. More are refused as busy.
 pub const FLOWS_SERVED_MAX: usize = 4096;
 
-/// Bytes of datagrams that wait for tunnels: over all flows, and of one client. More are dropped.
+/// Limits on the bytes of datagrams queued for tunnels, in total and per client. Excess datagrams are dropped.
 const QUEUED_BYTES: Limits = Limits::new(16 << 20, 4 << 20);
 
 /// Label of the one task behind a port in host mode, whose name is not known here.
@@ -70,8 +70,8 @@ const HOST_NAME: &str = "host";
 /// Stands for the one task behind a port in host mode, whose identifier is not known here.
 const HOST_TASK: TaskId = TaskId(0);
 
-/// Interval at which idle flows are looked for.
-const SWEEP: Duration = Duration::from_secs(1);
+/// Interval at which idle flows are expired.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A byte stream to or from another node.
 pub trait TunnelStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -105,15 +105,15 @@ pub struct IngressConfig {
     /// The daemon's monotonic clock.
     pub clock: Arc<dyn Fn() -> Time + Send + Sync>,
     /// Connections to this node's tasks, shared with the code that stops tasks.
-    pub serving: Arc<ConnectionTracker>,
+    pub tracker: Arc<ConnectionTracker>,
     pub metrics: Arc<IngressMetrics>,
     /// Threads that accept TCP connections, and forward those that need no tunnel.
     pub forwarders: Forwarders,
     /// Runtime of the links to other nodes, on which tunnels are relayed.
     pub links: Handle,
-    /// The addresses of this node's containers, if tasks with ports in host mode can be connected to from their
-    /// clients' addresses. That does not work for clients that are such containers themselves.
-    pub containers: Option<Subnet>,
+    /// The subnet of this node's containers, if host-mode ports can be proxied transparently (keeping the client's
+    /// source address). Clients inside this subnet are excluded.
+    pub transparent_subnet: Option<Subnet>,
 }
 
 impl fmt::Debug for IngressConfig {
@@ -137,27 +137,27 @@ pub fn flows_max() -> usize {
 struct Shared {
     config: IngressConfig,
     tunnels: Arc<dyn Tunnels>,
-    places: Arc<Places>,
-    places_of_nodes: Mutex<BTreeMap<NodeId, Arc<Places>>>,
-    /// Limits the clients that wait for a place.
-    waiting: Room<IpAddr>,
+    pool: Arc<ConnectionPool>,
+    peer_pools: Mutex<BTreeMap<NodeId, Arc<ConnectionPool>>>,
+    /// Limits the clients that wait for a permit.
+    waiting: FairSemaphore<IpAddr>,
     flows: Mutex<Flows<Upstream>>,
     /// The bytes of datagrams that wait for tunnels, by client.
-    queued_bytes: Room<IpAddr>,
-    served: Semaphore,
+    queued_bytes: FairSemaphore<IpAddr>,
+    tunnels_served: Semaphore,
     flows_served: Semaphore,
     metrics: Arc<IngressMetrics>,
     port_errors: watch::Sender<BTreeMap<PublishedPort, String>>,
     /// The result of the last attempt to open each port, until the port is closed.
-    tried: watch::Sender<BTreeMap<PublishedPort, Result<(), String>>>,
+    bind_results: watch::Sender<BTreeMap<PublishedPort, Result<(), String>>>,
 }
 
 /// The ports to listen on: the route table, the ports in host mode, and those of standalone containers.
 #[derive(Debug, Default)]
-struct Wanted {
+struct DesiredPorts {
     table: RouteTable,
     host: BTreeMap<PublishedPort, SocketAddr>,
-    /// Each with the address to listen on, and that of its container.
+    /// The listen address and the container's address for each port.
     standalone: BTreeMap<PublishedPort, (Option<IpAddr>, SocketAddr)>,
 }
 
@@ -169,7 +169,7 @@ pub struct Ingress;
 /// until they end.
 #[derive(Clone)]
 pub struct IngressHandle {
-    wanted: Arc<watch::Sender<Wanted>>,
+    desired: Arc<watch::Sender<DesiredPorts>>,
     shared: Arc<Shared>,
 }
 
@@ -183,22 +183,22 @@ impl Ingress {
     /// Starts an ingress without ports on the current tokio runtime.
     pub fn spawn(config: IngressConfig, tunnels: Arc<dyn Tunnels>) -> IngressHandle {
         let shared = Arc::new(Shared {
-            places: Places::new(config.connections_max),
-            places_of_nodes: Mutex::default(),
-            waiting: Room::new(permit::WAITING),
+            pool: ConnectionPool::new(config.connections_max),
+            peer_pools: Mutex::default(),
+            waiting: FairSemaphore::new(permit::WAITING),
             flows: Mutex::new(Flows::new(config.flows_max)),
-            queued_bytes: Room::new(QUEUED_BYTES),
-            served: Semaphore::new(TUNNELS_MAX),
+            queued_bytes: FairSemaphore::new(QUEUED_BYTES),
+            tunnels_served: Semaphore::new(TUNNELS_MAX),
             flows_served: Semaphore::new(FLOWS_SERVED_MAX),
             metrics: config.metrics.clone(),
             port_errors: watch::Sender::default(),
-            tried: watch::Sender::default(),
+            bind_results: watch::Sender::default(),
             tunnels,
             config,
         });
-        let (wanted, changes) = watch::channel(Wanted::default());
-        tokio::spawn(follow(shared.clone(), changes));
-        IngressHandle { wanted: Arc::new(wanted), shared }
+        let (desired, changes) = watch::channel(DesiredPorts::default());
+        tokio::spawn(reconcile_ports(shared.clone(), changes));
+        IngressHandle { desired: Arc::new(desired), shared }
     }
 }
 
@@ -212,9 +212,9 @@ impl IngressHandle {
     /// publish in host mode, each with the task's own address. Connections to backends that are no longer listed
     /// continue until they end. Flows get another backend with their next datagram.
     pub fn apply(&self, table: RouteTable, host: BTreeMap<PublishedPort, SocketAddr>) {
-        self.wanted.send_if_modified(|wanted| {
-            let changed = wanted.table != table || wanted.host != host;
-            (wanted.table, wanted.host) = (table, host);
+        self.desired.send_if_modified(|desired| {
+            let changed = desired.table != table || desired.host != host;
+            (desired.table, desired.host) = (table, host);
             changed
         });
     }
@@ -225,8 +225,8 @@ impl IngressHandle {
     }
 
     /// Returns the connections to this node's tasks, for the code that stops tasks.
-    pub fn serving(&self) -> Arc<ConnectionTracker> {
-        self.shared.config.serving.clone()
+    pub fn tracker(&self) -> Arc<ConnectionTracker> {
+        self.shared.config.tracker.clone()
     }
 
     /// Returns the counters of this ingress.
@@ -243,14 +243,14 @@ impl IngressHandle {
         gone: impl Future<Output = ()>,
     ) -> Result<(), TunnelError> {
         let metrics = &self.shared.metrics;
-        let Ok(_permit) = self.shared.served.try_acquire() else {
+        let Ok(_permit) = self.shared.tunnels_served.try_acquire() else {
             metrics.tunnels_refused.add(1);
             return tunnel::refuse_busy(&mut stream).await;
         };
         metrics.tunnels_served.add(1);
         let resolve = |task, port| self.connection(task, port);
         let result = tunnel::serve_tunnel(stream, resolve, gone).await;
-        if matches!(result, Err(TunnelError::Answered(_))) {
+        if matches!(result, Err(TunnelError::Refused(_))) {
             metrics.tunnels_refused.add(1);
         }
         result
@@ -266,7 +266,7 @@ impl IngressHandle {
         metrics.tunnels_served.add(1);
         let resolve = |task, port| self.local_backend(Transport::Udp, task, port);
         let result = datagrams::serve(stream, resolve).await;
-        if matches!(result, Err(TunnelError::Answered(_))) {
+        if matches!(result, Err(TunnelError::Refused(_))) {
             metrics.tunnels_refused.add(1);
         }
         result
@@ -275,15 +275,15 @@ impl IngressHandle {
     /// Returns the address of a task of this node and counts a connection to it; `None` if the task may not be reached.
     fn connection(&self, task: TaskId, port: u16) -> Option<(SocketAddr, Connection)> {
         let address = self.local_backend(Transport::Tcp, task, port)?;
-        Some((address, self.shared.config.serving.connect(task)?))
+        Some((address, self.shared.config.tracker.connect(task)?))
     }
 
     fn local_backend(&self, transport: Transport, task: TaskId, port: u16) -> Option<SocketAddr> {
-        if self.shared.config.serving.is_retired(task) {
+        if self.shared.config.tracker.is_draining(task) {
             return None;
         }
-        let wanted = self.wanted.borrow();
-        let routes = wanted.table.iter().filter(|(published, _)| published.transport == transport);
+        let desired = self.desired.borrow();
+        let routes = desired.table.iter().filter(|(published, _)| published.transport == transport);
         let mut backends = routes.filter_map(|(_, route)| route.backends.get(&task));
         let backend = backends.find(|backend| backend.node == self.shared.config.node && backend.port == port)?;
         Some(SocketAddr::new(backend.address, backend.port))
@@ -291,34 +291,35 @@ impl IngressHandle {
 }
 
 /// A port that is open or being opened, with the tokio task that serves it.
-struct Listening {
+struct OpenPort {
     port: Arc<Port>,
     closing: CancellationToken,
     task: JoinHandle<()>,
 }
 
 /// Opens, updates and closes ports as the table changes, until the last handle is dropped.
-async fn follow(shared: Arc<Shared>, mut changes: watch::Receiver<Wanted>) {
-    let mut listening: BTreeMap<PublishedPort, Listening> = BTreeMap::new();
-    let mut hidden = Vec::new();
+async fn reconcile_ports(shared: Arc<Shared>, mut changes: watch::Receiver<DesiredPorts>) {
+    let mut open_ports: BTreeMap<PublishedPort, OpenPort> = BTreeMap::new();
+    let mut shadowed = Vec::new();
     loop {
-        let routes = routes_of(&changes.borrow_and_update(), shared.config.node);
-        std::mem::replace(&mut hidden, changes.borrow().hidden())
+        let routes = merge_routes(&changes.borrow_and_update(), shared.config.node);
+        std::mem::replace(&mut shadowed, changes.borrow().shadowed())
             .iter()
             .for_each(|port| shared.clear_port_error(*port));
-        let stays = |published: &PublishedPort, open: &Listening| {
+        let stays = |published: &PublishedPort, open: &OpenPort| {
             routes.get(published).is_some_and(|route| route.settings.address == open.port.address)
         };
         let unwanted: Vec<PublishedPort> =
-            listening.iter().filter(|(published, open)| !stays(published, open)).map(|(port, _)| *port).collect();
+            open_ports.iter().filter(|(published, open)| !stays(published, open)).map(|(port, _)| *port).collect();
         for published in unwanted {
-            close(&shared, published, listening.remove(&published)).await;
+            close(&shared, published, open_ports.remove(&published)).await;
         }
         for (published, route) in routes {
-            match listening.get(&published) {
+            match open_ports.get(&published) {
                 Some(open) => {
-                    // Flows stay with a task that is there, and in host mode one identifier stands for all of them.
-                    if open.port.retarget(route) {
+                    // A flow sticks to its task while that is in the route. All host-mode tasks share one ID, so their
+                    // flows have to be ended explicitly.
+                    if open.port.set_route(route) {
                         let ended = shared.flows().end_port(published.number);
                         drop(ended);
                     }
@@ -332,23 +333,28 @@ async fn follow(shared: Arc<Shared>, mut changes: watch::Receiver<Wanted>) {
                             tokio::spawn(listener::listen(shared.clone(), port.clone(), closing.clone()))
                         }
                     };
-                    listening.insert(published, Listening { port, closing, task });
+                    open_ports.insert(published, OpenPort { port, closing, task });
                 }
             }
         }
-        hidden.iter().for_each(|port| shared.set_port_error(*port, "a standalone container has this port".to_owned()));
-        if changed(&shared, &mut changes).await.is_err() {
+        shadowed
+            .iter()
+            .for_each(|port| shared.set_port_error(*port, "a standalone container has this port".to_owned()));
+        if wait_for_change(&shared, &mut changes).await.is_err() {
             break;
         }
     }
-    for (published, port) in listening {
+    for (published, port) in open_ports {
         close(&shared, published, Some(port)).await;
     }
 }
 
 /// Waits for a change of the wanted ports. Meanwhile ends idle flows.
-async fn changed(shared: &Shared, changes: &mut watch::Receiver<Wanted>) -> Result<(), watch::error::RecvError> {
-    let mut sweep = tokio::time::interval(SWEEP);
+async fn wait_for_change(
+    shared: &Shared,
+    changes: &mut watch::Receiver<DesiredPorts>,
+) -> Result<(), watch::error::RecvError> {
+    let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let has_flows = changes.borrow().has_datagrams();
@@ -362,24 +368,24 @@ async fn changed(shared: &Shared, changes: &mut watch::Receiver<Wanted>) -> Resu
     }
 }
 
-impl Wanted {
+impl DesiredPorts {
     fn has_datagrams(&self) -> bool {
         let mut all = self.table.keys().chain(self.host.keys()).chain(self.standalone.keys());
         all.any(|published| published.transport == Transport::Udp)
     }
 
-    /// Returns the ports that services want and standalone containers have.
-    fn hidden(&self) -> Vec<PublishedPort> {
+    /// Returns the ports that a service publishes but a standalone container already holds.
+    fn shadowed(&self) -> Vec<PublishedPort> {
         let is_wanted = |port: &PublishedPort| self.table.contains_key(port) || self.host.contains_key(port);
         self.standalone.keys().copied().filter(is_wanted).collect()
     }
 }
 
 /// Closes a port and waits until its socket is gone, so that the port can be opened again at once.
-async fn close(shared: &Shared, published: PublishedPort, listening: Option<Listening>) {
-    let Some(listening) = listening else { return };
-    listening.closing.cancel();
-    if let Err(error) = listening.task.await {
+async fn close(shared: &Shared, published: PublishedPort, open_ports: Option<OpenPort>) {
+    let Some(open_ports) = open_ports else { return };
+    open_ports.closing.cancel();
+    if let Err(error) = open_ports.task.await {
         tracing::error!(port = %published, %error, "the listener of a published port panicked");
     }
     if published.transport == Transport::Udp {
@@ -387,40 +393,39 @@ async fn close(shared: &Shared, published: PublishedPort, listening: Option<List
         drop(ended);
     }
     shared.clear_port_error(published);
-    shared.tried.send_if_modified(|tried| tried.remove(&published).is_some());
+    shared.bind_results.send_if_modified(|results| results.remove(&published).is_some());
     shared.metrics.close(published);
 }
 
 /// Merges all kinds of ports. A port of the route table wins over the same port in host mode, as it is published on
 /// every node. A standalone container keeps its port, as it was there first.
-fn routes_of(wanted: &Wanted, here: NodeId) -> RouteTable {
+fn merge_routes(desired: &DesiredPorts, here: NodeId) -> RouteTable {
     let host_route = |address: Option<IpAddr>, to: &SocketAddr| {
         let backend = Backend { name: HOST_NAME.into(), node: here, address: to.ip(), port: to.port(), suspect: false };
         Route {
             service: ServiceId::default(),
             settings: PortSettings { address, ..PortSettings::default() },
             backends: BTreeMap::from([(HOST_TASK, backend)]),
-            is_awaited: false,
+            expects_backends: false,
         }
     };
-    let mut routes: RouteTable = wanted.host.iter().map(|(port, to)| (*port, host_route(None, to))).collect();
-    routes.extend(wanted.table.clone());
-    routes.extend(wanted.standalone.iter().map(|(port, (address, to))| (*port, host_route(*address, to))));
+    let mut routes: RouteTable = desired.host.iter().map(|(port, to)| (*port, host_route(None, to))).collect();
+    routes.extend(desired.table.clone());
+    routes.extend(desired.standalone.iter().map(|(port, (address, to))| (*port, host_route(*address, to))));
     routes
 }
 
 impl Shared {
     fn flows(&self) -> MutexGuard<'_, Flows<Upstream>> {
-        // No code can leave the table half-changed under this lock, so it stays usable after a panic.
         self.flows.lock()
     }
 
-    /// Returns the address from which to connect to a task for a client; `None` for this machine's own. Tasks with
-    /// ports in host mode see their clients, as with Docker.
-    fn source(&self, task: TaskId, client: SocketAddr) -> Option<SocketAddr> {
-        let containers = self.config.containers.filter(|_| task == HOST_TASK)?;
+    /// Returns the source address for a client's connection to a task; `None` for the host's address. As with Docker,
+    /// tasks behind host-mode ports see the client's address.
+    fn transparent_source(&self, task: TaskId, client: SocketAddr) -> Option<SocketAddr> {
+        let containers = self.config.transparent_subnet.filter(|_| task == HOST_TASK)?;
         match client.ip().to_canonical() {
-            IpAddr::V4(ip) if !ip.is_loopback() && !containers.holds(ip) => Some((ip, client.port()).into()),
+            IpAddr::V4(ip) if !ip.is_loopback() && !containers.contains(ip) => Some((ip, client.port()).into()),
             IpAddr::V4(_) | IpAddr::V6(_) => None,
         }
     }

@@ -1,8 +1,8 @@
-//! The event loop: the only module that knows all shells, and the only one that reads the clock.
+//! The daemon's event loop. It connects the pure state machines of `shoal-control` to the shells, and passes them the
+//! time.
 //!
-//! Everything that happens arrives as a command, an event of the transport or an event of the decisions. The decisions
-//! answer with actions, which the loop hands to the shells. The loop never waits for the network: slow work runs in
-//! tasks that report back.
+//! API commands, transport events and reports of the shells go in. `Control` returns actions, which the loop dispatches
+//! to the shells. The loop never waits for the network: slow work runs in tasks that report back.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,76 +11,58 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use prometheus_client::registry::Registry;
-use shoal_api::listen::Tls;
-use shoal_api::{self, Engine, Founding, Hub, Metrics};
+use shoal_api::server::listen::Tls;
+use shoal_api::{self, DockerProxy, EventBus, InitOptions, Metrics};
 use shoal_containers::driver::Capacity;
-use shoal_containers::embedded::StorageOnDemand;
-use shoal_control::drain::End;
+use shoal_containers::embedded::LazyStorage;
 use shoal_protocol::Time;
 use shoal_protocol::value::NodeStatus;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::addresses::{Addresses, Machine};
 use crate::config::Config;
+use crate::dedicated_runtime::DedicatedRuntime;
 use crate::disk::{self, Disk, Loaded};
 use crate::ingress::Forwarders;
 use crate::main_thread;
-use crate::own_thread::OwnThread;
 
+mod addresses;
+mod api_server;
 pub mod backend;
-mod choice;
 pub mod clock;
 pub mod command;
-mod draining;
-mod files;
-mod finding;
-mod housekeeping;
-mod issuing;
-mod joining;
+mod driver_choice;
+mod image_gc;
+mod keys;
 mod layer_sources;
-mod linking;
-mod locating;
-mod locking;
 pub mod machine;
 mod member;
 mod membership;
 mod metrics;
-mod moving;
-mod node_health;
-mod parting;
+mod node_state;
 mod peer_api;
-mod persist;
-mod port_errors;
 mod readiness;
-mod recovering;
-mod renewing;
-mod reporting;
-mod serving;
 mod shells;
+mod shutdown;
 mod standalone;
+mod volume_sources;
 
-use command::{Asked, Command, Loop, Reply};
-use joining::{Joined, Joining};
-use locking::Locked;
-use member::{Ending, Member, MemberEvent};
-use membership::Stored;
+use command::{Command, LoopHandle, TracedCommand};
+use member::{Member, MemberEvent, StopReason};
+use membership::{JoinResult, LeavePhase, LockedState, PendingJoin, StoredState};
 use metrics::ShellMetrics;
-use parting::{PARTING_MAX, Parting};
-use readiness::Waiting;
+use readiness::PendingStart;
+use shutdown::Signals;
 
-/// Time that the daemon keeps running after SIGTERM, so that its last messages are sent.
-const FAREWELL: Duration = Duration::from_millis(300);
+/// Time allowed for sending the last messages before connections are closed.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Upper bound on the time for the shutdown itself, which is announced to the service manager.
-const STOP_LIMIT: Duration = Duration::from_secs(10);
-
-/// The state of the daemon between its start and its end.
+/// The state of the running daemon.
 struct Daemon {
     config: Config,
-    /// The addresses of this node, which it also has ready while it is in no cluster.
+    /// This node's addresses. They are provisional while it is in no cluster.
     addresses: Addresses,
     /// The machine's addresses and routes, which may change at any time.
     machine: watch::Receiver<Machine>,
@@ -89,86 +71,77 @@ struct Daemon {
     incarnation: u64,
     settings: BTreeMap<String, String>,
     /// The Docker Engine that runs the containers; empty until the driver is chosen, or if it is another one.
-    engine: Arc<OnceLock<Arc<Engine>>>,
+    engine: Arc<OnceLock<Arc<DockerProxy>>>,
     /// The node's images and volumes, which are kept when it leaves a cluster.
-    storage: Arc<StorageOnDemand>,
-    events: Arc<Hub>,
+    storage: Arc<LazyStorage>,
+    events: Arc<EventBus>,
     router: axum::Router,
     metrics: ShellMetrics,
     /// The threads that forward connections. They outlive a membership, so that the connections of running tasks are
     /// kept.
     forwarders: Forwarders,
     /// The thread on which links to other nodes are read and written.
-    links: OwnThread,
+    links: DedicatedRuntime,
     member: Option<Member>,
-    joining: Option<Joining>,
-    /// The former membership, while its containers end.
-    parting: Option<Parting>,
-    locked: Locked,
-    waiting: Waiting,
-    /// True after SIGTERM, while the node is being drained.
-    leaving: bool,
-    /// The client that waits for this node to leave its cluster, which it does once it is drained.
-    quitting: Option<Reply>,
+    pending_join: Option<PendingJoin>,
+    leave: LeavePhase,
+    locked: LockedState,
+    pending_start: PendingStart,
+    /// True after SIGTERM, while the daemon waits for a drain or for containers to stop.
+    is_shutting_down: bool,
 }
 
 /// The inputs that the event loop waits for.
 enum Input {
-    Command(Asked),
+    Command(TracedCommand),
     Member(MemberEvent),
-    Joined(Box<Joined>),
-    /// The containers of the former membership have ended.
-    Parted,
-    /// The machine has what this node waited for.
+    Joined(Box<JoinResult>),
+    /// The containers of the cluster that this node has left have stopped.
+    ContainersStopped,
+    /// The listen address and the Docker Engine have become available.
     MachineReady(Box<Loaded>),
     Timer,
-    /// The machine has other addresses or routes.
-    Moved,
+    /// The machine's addresses or routes have changed.
+    NetworkChanged,
     Terminate,
 }
 
-/// Runs the daemon until it is told to end. Needs [`main_thread::run`].
+/// Runs the daemon until it receives SIGTERM or SIGINT. Must be polled by [`main_thread::run`].
 pub async fn run(config: Config) -> anyhow::Result<()> {
     let (disk, loaded) = disk::open(&config.data_dir)?;
-    let addresses = locating::for_now(&config, &loaded.settings);
+    let addresses = addresses::provisional(&config, &loaded.settings);
     let mut signals = Signals::new()?;
-    let (api_loop, mut commands) = Loop::new();
+    let (api_loop, mut commands) = LoopHandle::new();
     let tls = open_tls(&config)?;
     let mut registry = Registry::default();
     let counters = ShellMetrics::register(&mut registry, &disk, loaded.incarnation);
     let metrics = Arc::new(Metrics::new(registry));
     let engine = Arc::new(OnceLock::new());
-    let events = Arc::new(Hub::default());
-    note_engine(&engine, &config, &loaded.settings);
-    let locked = Locked::default();
-    let waiting = Waiting::default();
-    let status = own_status(&config, addresses.advertised);
-    let insecure = config.insecure_registries.clone();
-    let sources = layer_sources::LayerSources(api_loop.clone());
-    let storage = Arc::new(StorageOnDemand::new(
-        &config.data_dir,
-        &status.hostname,
-        insecure,
-        config.image_sharing.then(|| Arc::new(sources) as _),
-    ));
+    let events = Arc::new(EventBus::default());
+    init_engine_client(&engine, &config, &loaded.settings);
+    let locked = LockedState::default();
+    let pending_start = PendingStart::default();
+    let status = base_status(&config, addresses.advertised);
+    let storage = open_storage(&config, &status.hostname, &api_loop);
     let is_locked = locked.flag();
-    let missing = waiting.missing();
+    let missing = pending_start.missing();
     let is_output_open = config.workers_read_all_logs;
     let own = backend::Own { status, is_locked, missing, storage: storage.clone(), is_output_open };
-    housekeeping::begin(api_loop.clone(), config.image_rules());
+    image_gc::spawn(api_loop.clone(), config.image_rules());
     let backend = backend::NodeBackend::new(api_loop, own, engine.clone(), events.clone());
     let router = shoal_api::router(Arc::new(backend), metrics);
-    let ended = CancellationToken::new();
-    let serving = serving::serve(&config, tls, &router, &ended).await?;
+    let shutdown = CancellationToken::new();
+    let servers = api_server::serve(&config, tls, &router, &shutdown).await?;
     std::fs::write(config.data_dir.join("shoald.pid"), format!("{}\n", std::process::id()))
         .context("failed to write shoald.pid")?;
 
     let forwarders = Forwarders::start().context("failed to start the threads that forward connections")?;
-    let links = OwnThread::start("links".to_owned()).context("failed to start the thread for links to other nodes")?;
+    let links =
+        DedicatedRuntime::start("links".to_owned()).context("failed to start the thread for links to other nodes")?;
     let mut daemon = Daemon {
         config,
         addresses,
-        machine: locating::watch(),
+        machine: addresses::watch(),
         disk,
         incarnation: loaded.incarnation,
         settings: loaded.settings.clone(),
@@ -180,19 +153,18 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         forwarders,
         links,
         member: None,
-        joining: None,
-        parting: None,
+        pending_join: None,
+        leave: LeavePhase::Idle,
         locked,
-        waiting,
-        leaving: false,
-        quitting: None,
+        pending_start,
+        is_shutting_down: false,
     };
     daemon.start(loaded).await?;
     let outcome = daemon.serve(&mut commands, &mut signals).await;
-    ended.cancel();
-    for serving in serving {
+    shutdown.cancel();
+    for server in servers {
         // Requests that are still waiting are aborted after a short time.
-        let _ = tokio::time::timeout(FAREWELL, serving).await;
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, server).await;
     }
     daemon.disk.close().await;
     // The file is removed by an orderly shutdown only, so its presence tells that the daemon was killed.
@@ -200,6 +172,13 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     outcome?;
     tracing::info!("ended; tasks keep running and are adopted at the next start");
     Ok(())
+}
+
+/// Returns the store of images and volumes, which is opened on first use.
+fn open_storage(config: &Config, hostname: &str, event_loop: &LoopHandle) -> Arc<LazyStorage> {
+    let insecure = config.insecure_registries.clone();
+    let sources = config.image_sharing.then(|| Arc::new(layer_sources::LayerSources(event_loop.clone())) as _);
+    Arc::new(LazyStorage::new(&config.data_dir, hostname, insecure, sources))
 }
 
 /// Reads the TLS files for the API over TCP. Logs an error if the certificate has expired.
@@ -213,12 +192,12 @@ fn open_tls(config: &Config) -> anyhow::Result<Option<Tls>> {
 }
 
 /// Returns the part of this node's status that is known without a cluster.
-fn own_status(config: &Config, advertised: SocketAddr) -> NodeStatus {
-    let capacity = Capacity::of_machine();
+fn base_status(config: &Config, advertised: SocketAddr) -> NodeStatus {
+    let capacity = Capacity::of_host();
     NodeStatus {
         hostname: config.hostname.clone().unwrap_or_else(machine::hostname),
         address: Some(advertised),
-        publish_address: config.publishes(),
+        publish_address: config.publish_address(),
         os: "linux".to_owned(),
         architecture: machine::architecture(),
         engine_labels: config.engine_labels(),
@@ -234,50 +213,54 @@ fn own_status(config: &Config, advertised: SocketAddr) -> NodeStatus {
 }
 
 impl Daemon {
-    /// Handles inputs until the daemon has to end. The service manager hears of the beginning and the end.
-    async fn serve(&mut self, commands: &mut mpsc::Receiver<Asked>, signals: &mut Signals) -> anyhow::Result<()> {
+    /// Handles inputs until shutdown. Notifies the service manager when ready and when stopping.
+    async fn serve(
+        &mut self,
+        commands: &mut mpsc::Receiver<TracedCommand>,
+        signals: &mut Signals,
+    ) -> anyhow::Result<()> {
         tracing::info!(advertised = %self.addresses.advertised, data_dir = %self.config.data_dir.display(), "ready");
-        if let Err(error) = machine::notify("READY=1") {
+        if let Err(error) = machine::sd_notify("READY=1") {
             tracing::warn!(%error, "failed to tell the service manager that this daemon is ready");
         }
         let mut outcome = Ok(true);
         while matches!(outcome, Ok(true)) {
-            outcome = self.turn(commands, signals).await;
+            outcome = self.step(commands, signals).await;
         }
-        let _ = machine::notify("STOPPING=1");
-        self.farewell().await;
+        let _ = machine::sd_notify("STOPPING=1");
+        self.announce_restart().await;
         outcome.map(drop)
     }
 
     async fn start(&mut self, loaded: Loaded) -> anyhow::Result<()> {
-        let asked_for_cluster = self.config.init || !self.config.join.is_empty();
+        let wants_cluster = self.config.init || !self.config.join.is_empty();
         if loaded.cluster.is_some() {
-            if asked_for_cluster {
+            if wants_cluster {
                 tracing::info!(
                     "this node is already in a cluster: --init has no effect, and --join only gives addresses of members"
                 );
             }
-            match self.locked.hold(loaded) {
+            match self.locked.hold_if_sealed(loaded) {
                 None => tracing::warn!("this node's keys are locked; run 'shoal swarm unlock'"),
-                Some(loaded) => self.take_part_when_possible(loaded).await?,
+                Some(loaded) => self.enter_cluster_when_ready(loaded).await?,
             }
-        } else if asked_for_cluster {
-            self.take_part_when_possible(loaded).await?;
+        } else if wants_cluster {
+            self.enter_cluster_when_ready(loaded).await?;
         } else {
-            self.find_engine().await?;
+            self.detect_engine().await?;
             tracing::info!("this node is in no cluster; run 'shoal init' or 'shoal join'");
         }
         Ok(())
     }
 
     /// Begins or resumes the membership that the configuration or the disk asks for.
-    async fn take_part(&mut self, loaded: Loaded) -> anyhow::Result<()> {
+    async fn enter_cluster(&mut self, loaded: Loaded) -> anyhow::Result<()> {
         let is_member = loaded.cluster.is_some();
-        self.addresses = locating::choose(&self.config, &self.settings, is_member).map_err(anyhow::Error::msg)?;
+        self.addresses = addresses::choose(&self.config, &self.settings, is_member).map_err(anyhow::Error::msg)?;
         if is_member {
-            self.come_back(Stored::read(loaded, None)?).await
+            self.resume_or_rejoin(StoredState::read(loaded, None)?).await
         } else if self.config.init {
-            self.init(Founding::default()).await.map_err(|error| anyhow::anyhow!("{error}"))
+            self.init(InitOptions::default()).await.map_err(|error| anyhow::anyhow!("{error}"))
         } else {
             let token = self.token()?;
             Ok(self.join(&token, None)?)
@@ -285,7 +268,7 @@ impl Daemon {
     }
 
     /// Resumes the membership on disk; joins again if its certificate has expired and there is a token.
-    async fn come_back(&mut self, stored: Stored) -> anyhow::Result<()> {
+    async fn resume_or_rejoin(&mut self, stored: StoredState) -> anyhow::Result<()> {
         let has_token = self.config.token.is_some() || self.config.token_file.is_some();
         if !has_token || !stored.needs_token()? {
             return self.resume(stored).await;
@@ -307,104 +290,71 @@ impl Daemon {
         }
     }
 
-    /// Handles one input. Returns false when the daemon has to end.
-    async fn turn(&mut self, commands: &mut mpsc::Receiver<Asked>, signals: &mut Signals) -> anyhow::Result<bool> {
-        match self.next(commands, signals).await {
-            Input::Command((asker, command)) => self.command(command).instrument(asker).await,
+    /// Handles one input. Returns false when the daemon has to exit.
+    async fn step(
+        &mut self,
+        commands: &mut mpsc::Receiver<TracedCommand>,
+        signals: &mut Signals,
+    ) -> anyhow::Result<bool> {
+        match self.next_input(commands, signals).await {
+            Input::Command((span, command)) => self.handle_command(command).instrument(span).await,
             Input::Member(event) => {
                 if let Some(member) = &mut self.member {
                     member.handle_input(event)?;
                 }
             }
-            Input::Joined(joined) => self.joined(*joined).await,
-            Input::Parted => self.parted().await,
-            Input::MachineReady(loaded) => self.take_part(*loaded).await?,
+            Input::Joined(joined) => self.handle_join_result(*joined).await,
+            Input::ContainersStopped => self.finish_leave().await,
+            Input::MachineReady(loaded) => self.enter_cluster(*loaded).await?,
             Input::Timer => {
                 if let Some(member) = &mut self.member {
                     member.tick();
                 }
             }
-            Input::Moved => self.moved().await,
-            Input::Terminate if self.leaving || !self.begins_to_leave() => return Ok(false),
+            Input::NetworkChanged => self.handle_network_change().await,
+            Input::Terminate if self.is_shutting_down || !self.start_shutdown() => return Ok(false),
             Input::Terminate => {}
         }
-        let ending = match &mut self.member {
-            Some(member) => member.perform().await,
+        let stop_reason = match &mut self.member {
+            Some(member) => member.perform_actions().await,
             None => None,
         };
-        match ending {
+        match stop_reason {
             None => {}
-            Some(Ending::Succession) => self.succeed().await?,
-            Some(Ending::Removed) => {
+            Some(StopReason::NewLineage) => self.overrule_recovery().await?,
+            Some(StopReason::Removed) => {
                 tracing::warn!("this node was removed from the cluster; stopping its tasks");
-                self.part(None);
+                self.handle_removal();
             }
         }
-        self.quit_if_due().await;
-        Ok(!self.leaving || !self.has_left())
+        self.leave_if_drained().await;
+        Ok(!self.is_shutting_down || !self.is_ready_to_exit())
     }
 
-    /// Starts to drain the node if that is configured. Returns true if the daemon has to wait for that.
-    fn begins_to_leave(&mut self) -> bool {
-        if self.parting.is_some() {
-            tracing::info!(
-                "shutting down: waiting for this node's containers to end; a second signal ends the daemon at once"
-            );
-            let _ = machine::notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={}", PARTING_MAX.as_micros()));
-            self.leaving = true;
-            return true;
-        }
-        let wait = Duration::from_secs(self.config.drain_timeout);
-        match &mut self.member {
-            Some(member) if self.config.drain_on_exit => member.depart(wait),
-            Some(_) | None => return false,
-        }
-        tracing::info!(?wait, "shutting down: draining this node first; a second signal ends the daemon at once");
-        // The service manager's own timeout may be shorter.
-        let limit = (wait + STOP_LIMIT).as_micros();
-        let _ = machine::notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={limit}"));
-        self.leaving = true;
-        true
-    }
-
-    /// Returns true once the node is drained or the wait for that is over, and logs the outcome.
-    fn has_left(&self) -> bool {
-        let Some(member) = &self.member else { return self.parting.is_none() };
-        match member.may_end() {
-            None => return false,
-            Some(End::Empty) => tracing::info!("no task is left on this node"),
-            Some(End::Alone) => tracing::warn!("no other node takes tasks; this node's tasks keep running"),
-            Some(End::Late(tasks)) => {
-                tracing::warn!(tasks, "tasks are left on this node though it was drained for --drain-timeout");
-            }
-        }
-        true
-    }
-
-    async fn next(&mut self, commands: &mut mpsc::Receiver<Asked>, signals: &mut Signals) -> Input {
+    async fn next_input(&mut self, commands: &mut mpsc::Receiver<TracedCommand>, signals: &mut Signals) -> Input {
         let deadline = self.member.as_ref().map(Member::timeout);
         tokio::select! {
             () = signals.terminate() => Input::Terminate,
             event = next_event(&mut self.member) => Input::Member(event),
-            joined = joining::next_joined(&mut self.joining) => Input::Joined(Box::new(joined)),
-            () = parting::ended(&mut self.parting) => Input::Parted,
-            loaded = self.waiting.over() => Input::MachineReady(Box::new(loaded)),
-            Some(asked) = commands.recv() => Input::Command(asked),
-            Ok(()) = self.machine.changed() => Input::Moved,
+            joined = membership::wait_for_join(&mut self.pending_join) => Input::Joined(Box::new(joined)),
+            () = self.leave.containers_stopped() => Input::ContainersStopped,
+            loaded = self.pending_start.ready() => Input::MachineReady(Box::new(loaded)),
+            Some(command) = commands.recv() => Input::Command(command),
+            Ok(()) = self.machine.changed() => Input::NetworkChanged,
             () = sleep_until(deadline) => Input::Timer,
         }
     }
 
-    async fn command(&mut self, command: Command) {
+    async fn handle_command(&mut self, command: Command) {
         match command {
-            Command::Look(look) => look(self.member.as_ref().map(Member::control), clock::now()),
-            Command::Ask(ask) => ask(self.member.as_mut()),
+            Command::ReadControl(read) => read(self.member.as_ref().map(Member::control), clock::now()),
+            Command::WithMember(update) => update(self.member.as_mut()),
             Command::Init { founding, reply } => {
                 let result = self.init(founding).await;
                 let _ = reply.send(result);
             }
             Command::Join { joining, reply } => {
-                if let Err((reply, error)) = self.join_for(joining, reply) {
+                if let Err((reply, error)) = self.join_for_client(joining, reply) {
                     let _ = reply.send(Err(error));
                 }
             }
@@ -420,29 +370,19 @@ impl Daemon {
                 let result = self.restore(*backup, availability, force).await;
                 let _ = reply.send(result);
             }
-            Command::Leave { force, reply } => self.begin_to_quit(force, reply).await,
-        }
-    }
-
-    /// Tells the other nodes that this one restarts, and gives the messages time to be sent.
-    async fn farewell(&mut self) {
-        if let Some(member) = &mut self.member {
-            member.leave(true);
-            member.perform().await;
-            let _ = tokio::time::timeout(FAREWELL, member.settle()).await;
-            member.close().await;
+            Command::Leave { force, reply } => self.start_leave(force, reply).await,
         }
     }
 }
 
 /// Creates the client of the Docker Engine once the driver that uses it is chosen.
-fn note_engine(engine: &OnceLock<Arc<Engine>>, config: &Config, settings: &BTreeMap<String, String>) {
-    if !choice::is_docker(config, settings) {
+fn init_engine_client(engine: &OnceLock<Arc<DockerProxy>>, config: &Config, settings: &BTreeMap<String, String>) {
+    if !driver_choice::is_docker(config, settings) {
         return;
     }
     match config.docker_host.parse() {
         Ok(address) => {
-            engine.get_or_init(|| Arc::new(Engine::new(address)));
+            engine.get_or_init(|| Arc::new(DockerProxy::new(address)));
         }
         Err(error) => tracing::error!(error, "failed to parse the address of the Docker Engine"),
     }
@@ -457,27 +397,7 @@ async fn next_event(member: &mut Option<Member>) -> MemberEvent {
 
 async fn sleep_until(deadline: Option<Time>) {
     match deadline {
-        Some(deadline) => main_thread::alarm(Instant::now() + deadline.since(clock::now().time)).await,
+        Some(deadline) => main_thread::sleep_until(Instant::now() + deadline.since(clock::now().time)).await,
         None => std::future::pending().await,
-    }
-}
-
-/// The signals that end the daemon.
-struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-}
-
-impl Signals {
-    fn new() -> anyhow::Result<Self> {
-        let listen = |kind| signal(kind).context("failed to listen for signals");
-        Ok(Self { terminate: listen(SignalKind::terminate())?, interrupt: listen(SignalKind::interrupt())? })
-    }
-
-    async fn terminate(&mut self) {
-        tokio::select! {
-            _ = self.terminate.recv() => {}
-            _ = self.interrupt.recv() => {}
-        }
     }
 }

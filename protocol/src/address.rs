@@ -1,4 +1,4 @@
-//! Assignment of a network's addresses to nodes and services.
+//! IP address management (IPAM) records: which node and which service has which addresses of a network.
 //!
 //! A node has *shares* of a network: blocks of addresses that only this node gives to its containers. So a task that is
 //! replaced on its node needs no write by a manager, and a packet finds its node by the block that its destination is
@@ -17,10 +17,10 @@ use crate::subnet::Subnet;
 /// engine. Further ones are refused.
 pub const STANDALONE_MAX: usize = 128;
 
-/// Upper bound on the addresses in a network that rest after they were in use, so that who remembers them reaches
-/// nobody else: on each node those of containers, and those of services in the whole network. Beyond that, the first
-/// ones are free at once.
-pub const RESTING_MAX: usize = 32;
+/// Upper bound on the quarantined addresses of a network. A released address is not reused at once, so that clients
+/// that cached it do not reach another service. The bound applies to the container addresses of each node, and to the
+/// virtual addresses of the whole network. Beyond it, the oldest are freed at once.
+pub const QUARANTINED_MAX: usize = 32;
 
 /// Upper bound on the names by which other containers find a standalone container in a network. Further names are left
 /// out.
@@ -62,8 +62,8 @@ impl Share {
 pub struct Shares {
     /// The shares of each node, from which it gives addresses to its containers.
     pub nodes: BTreeMap<NodeId, Vec<Share>>,
-    /// The virtual address of each service, which leads to all of its tasks. Also has services that are gone, up to
-    /// [`RESTING_MAX`]: nobody else gets their addresses yet.
+    /// The virtual address (VIP) of each service, which balances over its tasks. Includes up to [`QUARANTINED_MAX`]
+    /// removed services whose addresses are still quarantined.
     pub services: BTreeMap<ServiceId, Ipv4Addr>,
 }
 
@@ -74,8 +74,8 @@ impl Shares {
     }
 
     /// Returns true if an address is in a share of this node, so that no other node may have a container there.
-    pub fn is_of(&self, node: NodeId, address: Ipv4Addr) -> bool {
-        self.of_node(node).iter().any(|share| share.subnet().holds(address))
+    pub fn is_owner(&self, node: NodeId, address: Ipv4Addr) -> bool {
+        self.of_node(node).iter().any(|share| share.subnet().contains(address))
     }
 }
 
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_has_its_addresses_wherever_it_lies() {
+    fn a_share_lists_its_addresses_anywhere_in_the_address_space() {
         let share = |first: [u8; 4], prefix| Share { first: first.into(), prefix };
         let last = share([255, 255, 255, 254], 31);
         assert_eq!((last.count(), last.addresses().last()), (2, Some(Ipv4Addr::BROADCAST)));

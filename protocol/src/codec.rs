@@ -1,19 +1,19 @@
 //! The wire codec: the only module that names bincode.
 //!
 //! Every frame begins with [`VERSION`]. Decoding is limited in size and never panics. bincode is unmaintained
-//! (RUSTSEC-2025-0141) but was asked for; replacing it changes this module alone.
+//! (RUSTSEC-2025-0141); replacing it changes this module alone.
 //!
-//! Types grow at their end, so that nodes of two versions understand each other. Fields that a frame lacks are zero,
-//! which has to mean the same as before there was such a field. What a frame has behind the fields that this version
-//! knows was added by a later one: [`decode`] reports it, because this node may write the value again and would lose
-//! it, and [`decode_known`] ignores it.
+//! New fields are only appended, so that nodes of two versions understand each other. Fields that a frame lacks decode
+//! as zero, which has to mean the behaviour from before the field existed. Trailing bytes are fields of a later
+//! version. [`decode`] reports them, because this node would drop them if it wrote the value again; [`decode_lenient`]
+//! ignores them.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-mod grown;
+mod schema_evolution;
 
-use grown::Frame;
+use schema_evolution::Frame;
 
 /// First byte of every frame. Raised when a message changes in a way that older nodes cannot read.
 pub const VERSION: u8 = 1;
@@ -41,13 +41,13 @@ pub enum CodecError {
     },
     /// A later version added fields to the type.
     #[error("{bytes} bytes were added by a later version")]
-    Later {
+    UnknownFields {
         /// Size of these fields in bytes.
         bytes: usize,
     },
     /// A later version added this kind of message.
     #[error("message number {number} is not known to this version")]
-    Unknown {
+    UnknownVariant {
         /// The number of the kind, from 0.
         number: u32,
     },
@@ -74,30 +74,31 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
     Ok(frame)
 }
 
-/// Encodes a value without its last `bytes`, which are those of fields that versions before this one do not know. All
-/// of these fields have to be zero. Versions that refuse further bytes can then read the frame.
-pub fn encode_without<T: Serialize>(bytes: usize, value: &T) -> Result<Vec<u8>, CodecError> {
+/// Encodes a value and cuts off its last `bytes`, which belong to fields that older versions do not know. These fields
+/// have to be zero. Versions that refuse trailing bytes can then read the frame.
+pub fn encode_truncated<T: Serialize>(bytes: usize, value: &T) -> Result<Vec<u8>, CodecError> {
     let mut frame = encode(value)?;
     let cut = frame.split_off(frame.len().saturating_sub(bytes));
     debug_assert!(cut.iter().all(|byte| *byte == 0), "a field that was left out has a value");
     Ok(frame)
 }
 
-/// Decodes one frame. Fails with [`CodecError::Later`] if it has fields that this version does not know.
+/// Decodes one frame. Fails with [`CodecError::UnknownFields`] if it has fields that this version does not know.
 pub fn decode<T: DeserializeOwned>(frame: &[u8]) -> Result<T, CodecError> {
-    match read(frame)? {
+    match decode_with_trailing(frame)? {
         (value, 0) => Ok(value),
-        (_, bytes) => Err(CodecError::Later { bytes }),
+        (_, bytes) => Err(CodecError::UnknownFields { bytes }),
     }
 }
 
-/// Decodes one frame, without the fields that this version does not know. For what only its author writes.
-pub fn decode_known<T: DeserializeOwned>(frame: &[u8]) -> Result<T, CodecError> {
-    read(frame).map(|(value, _)| value)
+/// Decodes one frame and ignores fields that this version does not know. Use it only for values that this node never
+/// writes back.
+pub fn decode_lenient<T: DeserializeOwned>(frame: &[u8]) -> Result<T, CodecError> {
+    decode_with_trailing(frame).map(|(value, _)| value)
 }
 
 /// Decodes a value. Returns the size of the fields that a later version added as well.
-fn read<T: DeserializeOwned>(frame: &[u8]) -> Result<(T, usize), CodecError> {
+fn decode_with_trailing<T: DeserializeOwned>(frame: &[u8]) -> Result<(T, usize), CodecError> {
     if frame.len() > FRAME_BYTES_MAX {
         return Err(CodecError::TooLarge { bytes: frame.len() });
     }
@@ -107,9 +108,9 @@ fn read<T: DeserializeOwned>(frame: &[u8]) -> Result<(T, usize), CodecError> {
     }
     let frame = Frame::new(body);
     match frame.read(config()) {
-        Ok(value) => Ok((value, frame.added())),
-        Err(error) => Err(match frame.unknown() {
-            Some(number) => CodecError::Unknown { number },
+        Ok(value) => Ok((value, frame.trailing_bytes())),
+        Err(error) => Err(match frame.unknown_variant() {
+            Some(number) => CodecError::UnknownVariant { number },
             None => CodecError::Malformed { reason: error.to_string() },
         }),
     }
@@ -173,9 +174,9 @@ mod tests {
     fn fields_that_a_frame_lacks_are_zero() {
         let frame = encode(&first()).unwrap();
         assert_eq!(decode(&frame), Ok(second()));
-        assert_eq!(decode_known(&frame), Ok(second()));
+        assert_eq!(decode_lenient(&frame), Ok(second()));
         let added = encode(&second()).unwrap().len() - frame.len();
-        assert_eq!(encode_without(added, &second()), Ok(frame), "what older versions read");
+        assert_eq!(encode_truncated(added, &second()), Ok(frame), "what older versions read");
     }
 
     #[test]
@@ -183,13 +184,13 @@ mod tests {
         for newer in [second(), Second { at: 300, key: [1; 32], ..second() }] {
             let frame = encode(&newer).unwrap();
             let bytes = frame.len() - encode(&first()).unwrap().len();
-            assert_eq!(decode::<First>(&frame), Err(CodecError::Later { bytes }));
-            assert_eq!(decode_known(&frame), Ok(first()));
+            assert_eq!(decode::<First>(&frame), Err(CodecError::UnknownFields { bytes }));
+            assert_eq!(decode_lenient(&frame), Ok(first()));
         }
     }
 
     #[test]
-    fn variants_grow_like_types_and_new_ones_are_recognised() {
+    fn variants_gain_fields_and_unknown_ones_are_reported() {
         let named = |name: &str| name.to_owned();
         for (old, new) in [
             (Old::Plain, New::Plain),
@@ -197,14 +198,17 @@ mod tests {
             (Old::Inner(first()), New::Inner(Box::new(second()))),
         ] {
             assert_eq!(decode(&encode(&old).unwrap()), Ok(new.clone()));
-            assert_eq!(decode_known(&encode(&new).unwrap()), Ok(old));
+            assert_eq!(decode_lenient(&encode(&new).unwrap()), Ok(old));
         }
-        assert_eq!(decode_known::<Old>(&encode(&New::Further(9)).unwrap()), Err(CodecError::Unknown { number: 3 }));
+        assert_eq!(
+            decode_lenient::<Old>(&encode(&New::Further(9)).unwrap()),
+            Err(CodecError::UnknownVariant { number: 3 })
+        );
     }
 
     /// Only whole fields may be missing.
     #[test]
-    fn a_frame_that_was_cut_elsewhere_is_refused() {
+    fn a_frame_truncated_inside_a_field_is_refused() {
         let frame = encode(&first()).unwrap();
         let ends = [1 + 16, 1 + 16 + 3, frame.len()];
         for length in 1..=frame.len() {
@@ -228,7 +232,7 @@ mod tests {
     fn bad_frames_are_refused() {
         assert_eq!(decode::<u8>(&[]), Err(CodecError::Empty));
         assert_eq!(decode::<u8>(&[9, 1]), Err(CodecError::Version { theirs: 9 }));
-        assert_eq!(decode::<u8>(&[VERSION, 1, 2]), Err(CodecError::Later { bytes: 1 }));
+        assert_eq!(decode::<u8>(&[VERSION, 1, 2]), Err(CodecError::UnknownFields { bytes: 1 }));
         assert!(matches!(decode::<u8>(&[VERSION]), Err(CodecError::Malformed { .. })));
         assert!(matches!(decode::<u64>(&vec![VERSION; FRAME_BYTES_MAX + 1]), Err(CodecError::TooLarge { .. })));
         // A vector that claims 2^60 bytes is refused before anything is allocated.

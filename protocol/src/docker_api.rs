@@ -1,4 +1,4 @@
-//! The answers of Docker's API: one type for each object, written by the daemon and read by clients.
+//! Response bodies of Docker's API: one type for each object, written by the daemon and read by clients.
 //!
 //! The parts that users write are in [`crate::spec`] and [`crate::object`]. Points in time are texts in RFC 3339
 //! format. Source: Docker Engine API v1.50, field by field as Docker Engine 20.10 answers.
@@ -9,35 +9,37 @@ use serde::{Deserialize, Serialize};
 
 mod error;
 pub mod frame;
-mod moves;
 mod network;
 mod node;
 mod object;
-mod reach;
+mod reachability;
 mod service;
 mod stats;
 mod swarm;
 mod task;
 mod upgrade;
 mod usage;
+mod volume;
 
 pub use error::KnownError;
-pub use moves::{MoveProgress, NodeVolumes, PlacedVolume};
 pub use network::{Network, NetworkContainer, NetworkPeer, NetworkService, NetworkTask};
 pub use node::{Description, EngineDescription, ManagerStatus, Node, NodeState, NodeStatus, Plugin, Reachability};
 pub use object::{File, FileBody};
-pub use reach::{NodeReach, TaskReach};
+pub use reachability::{NodeReachability, TaskReachability};
 pub use service::{Endpoint, JobStatus, Service, ServiceStatus, UpdateStatus, VirtualIp};
 pub use stats::{
     BlockIo, BlockIoStats, ContainerStats, CpuStats, CpuUsage, InterfaceStats, MemoryStats, PidsStats, Throttling,
 };
 pub use swarm::{Info, JoinTokens, LocalNodeState, Peer, Swarm, SwarmInfo, TlsInfo};
-pub use task::{ContainerStatus, Driver, NetworkOfTask, NetworkOfTaskSpec, NetworkPlace, PortStatus, Task, TaskStatus};
+pub use task::{
+    ContainerStatus, Driver, PortStatus, Task, TaskNetwork, TaskNetworkAttachment, TaskNetworkSpec, TaskStatus,
+};
 pub use upgrade::{NodeVersion, Upgrade};
 pub use usage::{NodeUsage, TaskUsage};
+pub use volume::{MoveProgress, NodeVolume, NodeVolumes};
 
-/// A header of `exec` and `attach`. In a request it asks for an empty piece after the last output, and in the response
-/// it promises one. Without that piece, output that broke off looks like the whole.
+/// A header of `exec` and `attach`. In a request it asks for an empty frame after the last output, and in the response
+/// it promises one. Without that frame, a client cannot tell truncated output from complete output.
 pub const MARK_END: &str = "x-shoal-mark-end";
 
 /// The version of an object, which an update has to name in `?version=`.
@@ -107,19 +109,19 @@ pub struct Image {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::json::Zeros;
+    use crate::json::ZeroValues;
 
     #[test]
-    fn every_object_can_be_read_from_nothing() {
+    fn every_object_deserializes_from_empty_json() {
         // `Zeros::of_type` panics on a type that cannot be read from nothing.
         let all = [
-            Zeros::of_type::<Node>(),
-            Zeros::of_type::<Service>(),
-            Zeros::of_type::<Task>(),
-            Zeros::of_type::<Swarm>(),
-            Zeros::of_type::<Network>(),
-            Zeros::of_type::<File>(),
-            Zeros::of_type::<Info>(),
+            ZeroValues::of_type::<Node>(),
+            ZeroValues::of_type::<Service>(),
+            ZeroValues::of_type::<Task>(),
+            ZeroValues::of_type::<Swarm>(),
+            ZeroValues::of_type::<Network>(),
+            ZeroValues::of_type::<File>(),
+            ZeroValues::of_type::<Info>(),
         ];
         assert!(all.iter().all(|zeros| zeros.names().count() > 5));
     }

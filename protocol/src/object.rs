@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::json::Unsupported;
-use crate::record::BODY_BYTES_MAX;
 use crate::spec::SpecError;
-use crate::spec::validate::{self, invalid, unsupported};
+use crate::spec::encoding;
+use crate::spec::error::{invalid, unsupported};
 use crate::time::WallTime;
 
 pub mod network;
@@ -28,9 +28,7 @@ pub const SPEC_BYTES_MAX: usize = 8 * 1024;
 /// Upper bound on the length of a secret's or config's name. Source: SwarmKit, `validateConfigOrSecretAnnotations`.
 const NAME_CHARS_MAX: usize = 64;
 
-// The largest object fits into a record.
-const _: () = assert!(DATA_BYTES_LIMIT + SEAL_BYTES + SPEC_BYTES_MAX + 256 <= BODY_BYTES_MAX);
-// Templates in such data are expanded whole.
+// The largest object can be expanded as a template.
 const _: () = assert!(DATA_BYTES_LIMIT <= shoal_template::PAYLOAD_BYTES_MAX);
 
 /// The kinds of objects. Variants are appended and never reordered, because their position is part of the wire format.
@@ -139,14 +137,14 @@ impl FileSpec {
     /// Parses a spec from a user. Refuses malformed, invalid and unsupported ones; the error texts follow SwarmKit's.
     pub fn parse(kind: Kind, json: &str) -> Result<Self, SpecError> {
         let spec = Self::read(json)?;
-        if spec.driver.is_given {
+        if spec.driver.is_set {
             return unsupported(&format!("drivers of {}s are", kind.name()));
         }
         if let Some(Templating { name, options }) = &spec.templating {
             if !["", TEMPLATE_DRIVER].contains(&name.as_str()) {
                 return unsupported(&format!("the template driver '{name}' is"));
             }
-            if options.is_given {
+            if options.is_set {
                 return unsupported("options of the template driver are");
             }
         }
@@ -156,8 +154,8 @@ impl FileSpec {
         let is_inner = |char: char| char.is_ascii_alphanumeric() || "-_.".contains(char);
         let is_outer = |char: Option<char>| char.is_some_and(|char| char.is_ascii_alphanumeric());
         let mut chars = spec.name.chars();
-        let ends_well = is_outer(chars.clone().next()) && is_outer(chars.next_back());
-        if spec.name.len() > NAME_CHARS_MAX || !ends_well || !spec.name.chars().all(is_inner) {
+        let has_valid_ends = is_outer(chars.clone().next()) && is_outer(chars.next_back());
+        if spec.name.len() > NAME_CHARS_MAX || !has_valid_ends || !spec.name.chars().all(is_inner) {
             return invalid(
                 "invalid name, only 64 [a-zA-Z0-9-_.] characters allowed, and the start and end character must be [a-zA-Z0-9]",
             );
@@ -167,12 +165,12 @@ impl FileSpec {
 
     /// Parses a stored spec without checking it again.
     pub fn read(json: &str) -> Result<Self, SpecError> {
-        validate::read(json, SPEC_BYTES_MAX)
+        encoding::read(json, SPEC_BYTES_MAX)
     }
 
     /// Returns the spec as the JSON that is stored.
     pub fn to_json(&self) -> String {
-        validate::to_json(self)
+        encoding::to_json(self)
     }
 
     /// Returns true if the data are a template, which each task's node expands.

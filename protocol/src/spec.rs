@@ -17,6 +17,9 @@ use crate::token::Role;
 pub mod cluster;
 pub mod constraint;
 pub mod container;
+mod defaults;
+pub(crate) mod encoding;
+pub(crate) mod error;
 pub mod file;
 pub mod generic;
 mod health;
@@ -27,7 +30,6 @@ pub mod node_loss;
 mod placement;
 mod port_labels;
 mod ports;
-mod stored;
 pub mod templates;
 mod update;
 pub mod validate;
@@ -35,6 +37,7 @@ pub mod volume_sharing;
 
 pub use constraint::Constraint;
 pub use container::{ContainerSpec, Isolation, LogDriver, STOP_GRACE_NANOS_DEFAULT};
+pub use error::SpecError;
 pub use file::{ConfigReference, FileReference, FileTarget, SecretReference};
 pub use generic::{GenericResource, GenericResources};
 pub use health::Healthcheck;
@@ -46,8 +49,8 @@ pub use placement::{PREFERENCES_MAX, Placement, Platform, Preference, Spread, Sp
 pub use port_labels::{PortSettings, ProxyVersion};
 pub use ports::{EndpointMode, PublishMode, PublishedPort, Transport};
 pub use update::{FailureAction, UpdateConfig, UpdateOrder};
+pub use validate::validate;
 pub(crate) use validate::validate_name;
-pub use validate::{SpecError, validate};
 
 /// Label with the name of the stack that an object belongs to. Source: Docker, `docker stack deploy`.
 pub const LABEL_STACK: &str = "com.docker.stack.namespace";
@@ -72,10 +75,10 @@ pub struct ServiceSpec {
     pub task_template: TaskTemplate,
     /// Kind of service and number of tasks.
     pub mode: Mode,
-    /// Policy for updates; `None` means [`UpdateConfig::of_swarm`].
+    /// Policy for updates; `None` means [`UpdateConfig::swarm_default`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update_config: Option<UpdateConfig>,
-    /// Policy for rollbacks; `None` means [`UpdateConfig::of_swarm`].
+    /// Policy for rollbacks; `None` means [`UpdateConfig::swarm_default`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollback_config: Option<UpdateConfig>,
     /// Networks, in the place where older clients name them; see [`ServiceSpec::networks`].
@@ -117,12 +120,12 @@ impl ServiceSpec {
 
     /// Returns the policy for updates.
     pub fn update_policy(&self) -> UpdateConfig {
-        self.update_config.as_ref().map_or_else(UpdateConfig::of_swarm, UpdateConfig::normal)
+        self.update_config.as_ref().map_or_else(UpdateConfig::swarm_default, UpdateConfig::with_defaults)
     }
 
     /// Returns the policy for rollbacks.
     pub fn rollback_policy(&self) -> UpdateConfig {
-        self.rollback_config.as_ref().map_or_else(UpdateConfig::of_swarm, UpdateConfig::normal)
+        self.rollback_config.as_ref().map_or_else(UpdateConfig::swarm_default, UpdateConfig::with_defaults)
     }
 }
 
@@ -202,13 +205,13 @@ impl NodeNetwork {
 impl TaskTemplate {
     /// Returns the predefined network that tasks are attached to.
     pub fn node_network(&self) -> NodeNetwork {
-        NodeNetwork::among(&self.networks)
+        NodeNetwork::from_attachments(&self.networks)
     }
 }
 
 impl NodeNetwork {
     /// Returns the predefined network among these attachments; `bridge` if they name none.
-    pub fn among(networks: &[NetworkAttachment]) -> Self {
+    pub fn from_attachments(networks: &[NetworkAttachment]) -> Self {
         networks.iter().find_map(|network| NodeNetwork::named(&network.target)).unwrap_or_default()
     }
 }

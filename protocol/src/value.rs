@@ -19,7 +19,7 @@ use crate::subnet::Subnet;
 use crate::task::TaskState;
 use crate::time::WallTime;
 use crate::token::RoleGrant;
-use crate::write::Written;
+use crate::write::outcome::Written;
 
 mod cluster;
 mod template_ref;
@@ -89,16 +89,17 @@ pub enum ValueError {
 
 impl Value {
     /// Decodes the body of a record; `None` for a tombstone.
-    pub fn open(record: &Record) -> Result<Option<Self>, ValueError> {
+    pub fn from_record(record: &Record) -> Result<Option<Self>, ValueError> {
         let Some(body) = &record.body else {
             return Ok(None); // a tombstone means the same in every schema
         };
-        Self::read(&record.key, record.schema, body).map(Some)
+        Self::decode(&record.key, record.schema, body).map(Some)
     }
 
     /// Decodes a body that belongs to `key`. Fields that a newer version added are ignored in statuses, because only
-    /// the node itself writes them. Other records are not read then: a node that changed one would lose these fields.
-    pub fn read(key: &Key, schema: u16, body: &[u8]) -> Result<Self, ValueError> {
+    /// their own node writes them. In other records they are an error, since this node would drop them when it updates
+    /// the record.
+    pub fn decode(key: &Key, schema: u16, body: &[u8]) -> Result<Self, ValueError> {
         if schema != SCHEMA {
             return Err(ValueError::Schema(schema));
         }
@@ -110,13 +111,13 @@ impl Value {
             Key::Service(_) => Self::Service(codec::decode(body)?),
             Key::Progress(_) => Self::Progress(codec::decode(body)?),
             Key::Slot(..) => Self::Slot(codec::decode(body)?),
-            Key::NodeStatus(_) => Self::NodeStatus(codec::decode_known(body)?),
-            Key::TaskStatus(..) => Self::TaskReport(codec::decode_known(body)?),
+            Key::NodeStatus(_) => Self::NodeStatus(codec::decode_lenient(body)?),
+            Key::TaskStatus(..) => Self::TaskReport(codec::decode_lenient(body)?),
             Key::Object(..) => Self::Object(codec::decode(body)?),
             Key::Requests(_) => Self::Requests(codec::decode(body)?),
             Key::Lineage => Self::Lineage(codec::decode(body)?),
             Key::Shares(_) => Self::Shares(codec::decode(body)?),
-            Key::Demand(_) => Self::Demand(codec::decode_known(body)?),
+            Key::Demand(_) => Self::Demand(codec::decode_lenient(body)?),
             Key::Other { .. } if *key == Key::LEVEL => Self::Level(codec::decode(body)?),
             Key::Other { .. } if key.template_of().is_some() => Self::Template(codec::decode(body)?),
             Key::Other { tag, .. } => return Err(ValueError::Kind(*tag)),
@@ -128,9 +129,9 @@ impl Value {
     /// Checks the rules that the types do not express, for values from other nodes.
     pub fn check(&self, key: &Key) -> Result<(), ValueError> {
         let rule = |holds: bool, broken| if holds { Ok(()) } else { Err(ValueError::Invalid(broken)) };
-        rule(self.suits(key), "value is of another kind than its key")?;
+        rule(self.matches_key(key), "value does not match the kind of its key")?;
         match (self, key) {
-            (Self::Voters(voters), _) => rule(voters.is_valid(), "voter set cannot have been decided"),
+            (Self::Voters(voters), _) => rule(voters.is_valid(), "voter set is invalid"),
             (Self::Cluster(cluster), _) => {
                 rule(cluster.former_roots.len() <= FORMER_ROOTS_MAX, "cluster has too many former roots")
             }
@@ -141,13 +142,13 @@ impl Value {
                 rule(tasks.len() == slot.tasks.len(), "slot names a task twice")
             }
             (Self::Template(json), Key::Other { part, .. }) => {
-                rule(TemplateRef::hash_of(json) == *part, "template has another hash than its key")
+                rule(TemplateRef::hash_of(json) == *part, "template does not match the hash in its key")
             }
             _ => Ok(()),
         }
     }
 
-    fn suits(&self, key: &Key) -> bool {
+    fn matches_key(&self, key: &Key) -> bool {
         matches!(
             (self, key),
             (Self::Cluster(_), Key::Cluster)
@@ -170,16 +171,16 @@ impl Value {
 
     /// Encodes the value as the body of a record. Fields that were added after version 0.1 are left out while they are
     /// zero, because that version refuses them.
-    pub fn seal(&self) -> Result<Vec<u8>, CodecError> {
+    pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
         match self {
-            Self::Cluster(value) => codec::encode_without(usize::from(value.shown.is_empty()), value),
+            Self::Cluster(value) => codec::encode_truncated(usize::from(value.shown.is_empty()), value),
             Self::Voters(value) => codec::encode(value),
             Self::Claim(value) => codec::encode(value),
             Self::Node(value) => codec::encode(value),
-            Self::Service(value) => codec::encode_without(usize::from(value.update.is_none()), value),
+            Self::Service(value) => codec::encode_truncated(usize::from(value.update.is_none()), value),
             Self::Progress(value) => codec::encode(value),
             Self::Slot(value) => codec::encode(value),
-            Self::NodeStatus(value) => codec::encode_without(value.unset(), value),
+            Self::NodeStatus(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
             Self::TaskReport(value) => codec::encode(value),
             Self::Object(value) => codec::encode(value),
             Self::Requests(value) => codec::encode(value),
@@ -225,9 +226,9 @@ pub struct ServiceObject {
     pub updated: WallTime,
     /// JSON of [`crate::spec::ServiceSpec`], as the user sent it.
     pub spec: String,
-    /// The spec that a rollback restores: the one before the last write; while an update is unfinished, one with the
-    /// tasks from before it. `None` if the service was never changed, or was rolled back from a version that did not
-    /// run well.
+    /// The spec that a rollback restores: the one before the last write. While an update is unfinished, it has the task
+    /// template from before that update. `None` if the service was never changed, or was rolled back from a failed
+    /// version.
     pub previous_spec: Option<String>,
     /// True if the last update is a rollback, for which the rollback policy applies.
     pub rolled_back: bool,
@@ -238,8 +239,8 @@ pub struct ServiceObject {
     pub credentials: Option<Sealed>,
     /// Encrypted login for the previous spec.
     pub previous_credentials: Option<Sealed>,
-    /// Index of the write that began the update in progress, if later writes left the tasks' spec alone; `None` if the
-    /// last write did.
+    /// Index of the write that started the current update, if later writes did not change the tasks; `None` if the last
+    /// write started it.
     pub update: Option<u64>,
 }
 
@@ -249,7 +250,7 @@ impl ServiceObject {
         self.update.unwrap_or(self.index)
     }
 
-    /// Returns the progress of the last update, if that is what the stored progress is about.
+    /// Returns the stored progress if it belongs to the last update.
     pub fn progress_of_update<'a>(&self, stored: Option<&'a Progress>) -> Option<&'a Progress> {
         stored.filter(|progress| progress.index == self.update_index())
     }
@@ -296,7 +297,7 @@ impl RequestLog {
     }
 
     /// Returns true if the node no longer waits for a request, which must then not be carried out.
-    pub fn is_over(&self, request: &RequestNumber) -> bool {
+    pub fn is_abandoned(&self, request: &RequestNumber) -> bool {
         (request.incarnation, request.number) < (self.incarnation, self.waits_from)
     }
 }
@@ -365,7 +366,7 @@ pub struct SlotTask {
     pub created: WallTime,
     /// Index of the service whose spec the task runs.
     pub index: u64,
-    /// Template that the task runs. The store returns its JSON, wherever that is.
+    /// Template that the task runs, inline or by hash. The store resolves both forms to JSON.
     pub template: TemplateRef,
     /// Published ports of the service at that index.
     pub ports: Vec<PortConfig>,
@@ -418,16 +419,15 @@ pub struct NodeStatus {
     /// The ranges of addresses that the machine's interfaces and routes use, at most [`RANGES_MAX`]: a network with the
     /// same addresses would hide other machines from containers.
     pub ranges: Vec<Subnet>,
-    /// The moment at which a majority of the voters came together that has gone on without a gap since, by the clock of
-    /// the manager that noticed it first. So all of its managers name the same moment. 0 on workers, and on managers
-    /// without such a majority.
+    /// Start of the current uninterrupted quorum, by the clock of the manager that noticed it first, so all managers of
+    /// the quorum report the same time. 0 on workers, and on managers without a quorum.
     pub quorum_since: WallTime,
-    /// The later lineages of which that majority had no part, at most [`STRAYS_MAX`].
+    /// The newer lineages that were started without this quorum, at most [`STRAYS_MAX`].
     pub strays: BTreeSet<u64>,
 }
 
-/// Upper bound on the lineages that a node reports as stray. The oldest are left out, as the cluster goes on in a later
-/// one soon.
+/// Upper bound on the lineages that a node reports as stray. The oldest are left out, since the cluster soon starts a
+/// lineage that is newer than all of them.
 pub const STRAYS_MAX: usize = 8;
 
 /// Upper bound on the ranges of addresses that a node reports. Further ones are left out.
@@ -446,8 +446,8 @@ impl NodeStatus {
         !self.engine.starts_with(EMBEDDED)
     }
 
-    /// Returns the number of fields at the end that say nothing. Each takes one byte.
-    fn unset(&self) -> usize {
+    /// Returns the number of trailing fields that are zero. Each encodes to one byte.
+    fn trailing_zero_fields(&self) -> usize {
         let unset = [self.strays.is_empty(), self.quorum_since == WallTime(0), self.ranges.is_empty()];
         unset.into_iter().take_while(|is_unset| *is_unset).count()
     }
@@ -488,7 +488,7 @@ mod tests {
     use super::*;
 
     fn read(key: Key, value: &Value) -> Result<Value, ValueError> {
-        Value::read(&key, SCHEMA, &value.seal().unwrap())
+        Value::decode(&key, SCHEMA, &value.encode().unwrap())
     }
 
     #[test]
@@ -520,7 +520,7 @@ mod tests {
         ] {
             assert_eq!(read(key, &value).is_ok(), good, "{name}");
         }
-        assert_eq!(claim(3).check(&Key::Voters), Err(ValueError::Invalid("value is of another kind than its key")));
+        assert_eq!(claim(3).check(&Key::Voters), Err(ValueError::Invalid("value does not match the kind of its key")));
     }
 
     #[test]
@@ -532,9 +532,9 @@ mod tests {
             schema: SCHEMA + 1,
             body: Some(Vec::new()),
         };
-        assert_eq!(Value::open(&record), Err(ValueError::Schema(SCHEMA + 1)));
+        assert_eq!(Value::from_record(&record), Err(ValueError::Schema(SCHEMA + 1)));
         record.body = None;
-        assert_eq!(Value::open(&record), Ok(None));
+        assert_eq!(Value::from_record(&record), Ok(None));
     }
 }
 
@@ -558,29 +558,29 @@ mod round_trip {
             update: None,
         };
         let want = [codec::VERSION, 1, 1, 2, 2, b'{', b'}', 0, 0, 0, 0, 0];
-        assert_eq!(Value::Service(service).seal().unwrap(), want);
+        assert_eq!(Value::Service(service).encode().unwrap(), want);
         let cluster = ClusterObject::first(crate::ClusterId(1), NodeId(1), String::new(), Vec::new(), WallTime(0));
         let whole = codec::encode(&cluster).unwrap();
-        assert_eq!(Value::Cluster(cluster).seal().unwrap(), whole[..whole.len() - 1]);
+        assert_eq!(Value::Cluster(cluster).encode().unwrap(), whole[..whole.len() - 1]);
     }
 
     #[test]
     fn fields_of_a_later_version_are_ignored_only_in_statuses() {
         let read = |key: Key, value: &Value| {
-            let mut body = value.seal().unwrap();
+            let mut body = value.encode().unwrap();
             body.extend([3, b'n', b'e', b'w']);
-            Value::read(&key, SCHEMA, &body)
+            Value::decode(&key, SCHEMA, &body)
         };
         let strays = BTreeSet::from([7]); // the last field is there only if it says something
         let status = NodeStatus { hostname: "n1".to_owned(), strays, ..NodeStatus::default() };
         let status = Value::NodeStatus(status);
         assert_eq!(read(Key::NodeStatus(NodeId(1)), &status), Ok(status));
-        let later = Err(ValueError::Codec(CodecError::Later { bytes: 4 }));
+        let later = Err(ValueError::Codec(CodecError::UnknownFields { bytes: 4 }));
         let claim = Value::Claim(Claim { lease: LeaseId(3), holder: NodeId(1) });
         assert_eq!(read(Key::Claim(LeaseId(3)), &claim), later);
         assert_eq!(read(Key::LEVEL, &Value::Level(Level(3))), later);
         let unknown = Key::Other { tag: 99, about: 0, part: 0 };
-        assert_eq!(Value::read(&unknown, SCHEMA, &[codec::VERSION]), Err(ValueError::Kind(99)));
+        assert_eq!(Value::decode(&unknown, SCHEMA, &[codec::VERSION]), Err(ValueError::Kind(99)));
     }
 
     #[test]
@@ -626,8 +626,8 @@ mod round_trip {
             (Key::NodeStatus(NodeId(2)), Value::NodeStatus(NodeStatus { generic, ..NodeStatus::default() })),
             (Key::NodeStatus(NodeId(3)), Value::NodeStatus(NodeStatus { ranges, ..NodeStatus::default() })),
         ] {
-            let body = value.seal().unwrap();
-            assert_eq!(Value::read(&key, SCHEMA, &body), Ok(value), "{key:?}");
+            let body = value.encode().unwrap();
+            assert_eq!(Value::decode(&key, SCHEMA, &body), Ok(value), "{key:?}");
         }
     }
 }

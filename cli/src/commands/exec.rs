@@ -8,8 +8,9 @@ use shoal_protocol::docker_api::Task;
 
 use crate::client::{Client, escape};
 use crate::error::CliError;
+use crate::flags::service;
 use crate::session::{self, Session};
-use crate::{spec, terminal};
+use crate::terminal;
 
 /// Flags of `exec`.
 #[derive(Debug, clap::Args)]
@@ -53,9 +54,9 @@ pub(crate) struct ExecArgs {
 pub(crate) async fn run(client: &Client, args: ExecArgs) -> Result<(), CliError> {
     let mut env = Vec::new();
     for file in &args.env_file {
-        env.extend(spec::env_from_file(file)?);
+        env.extend(service::env_from_file(file)?);
     }
-    env.extend(spec::env_from_flags(&args.env)?);
+    env.extend(service::env_from_flags(&args.env)?);
     let task: Task = client.get(&format!("/tasks/{}", escape(&args.task))).await?;
     let typed = args.interactive && !args.detach;
     session::check_input(typed, args.tty)?;
@@ -81,12 +82,12 @@ pub(crate) async fn run(client: &Client, args: ExecArgs) -> Result<(), CliError>
         return client.post::<_, Value>(&format!("{path}/start"), &start).await.map(drop);
     }
     let session = Session { client, path, tty: args.tty, keys: typed.then(|| args.detach_keys.unwrap_or_default()) };
-    session.hold(client.upgrade(&format!("{}/start", session.path), &start).await?, || ()).await?;
+    session.relay(client.upgrade(&format!("{}/start", session.path), &start).await?, || ()).await?;
     let program: Value = client.get(&format!("{}/json", session.path)).await?;
     match program["ExitCode"].as_i64() {
         Some(0) => Ok(()),
         // An exit status has only eight bits.
-        Some(code) => Err(CliError::Ended((code & 0xff) as u8)),
+        Some(code) => Err(CliError::Exited((code & 0xff) as u8)),
         None => Err(CliError::Failed("the connection ended before the command did".to_owned())),
     }
 }

@@ -10,20 +10,21 @@ use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::{Mode, ReplicatedJob, RestartCondition, ServiceSpec};
 use shoal_protocol::{Kind, TaskState};
 
-use crate::attending::{self, Attended, LOOK_EVERY, Outcome};
+use crate::attach::{self, AttachedTask, Outcome, POLL_INTERVAL};
 use crate::client::{Client, escape};
 use crate::commands::service::warn;
 use crate::error::CliError;
-use crate::files::{self, FileFlag};
 use crate::filter::{Filter, query};
-use crate::mounts::{self, MountFlag};
-use crate::networks::{self, NetworkFlag};
+use crate::flags::mounts::{self, MountFlag};
+use crate::flags::networks::{self, NetworkFlag};
+use crate::flags::secrets::{self, FileFlag};
+use crate::flags::service;
 use crate::output::print;
 use crate::progress::remark;
 use crate::registry::{self, RegistryArgs};
+use crate::session;
 use crate::table::printable;
 use crate::terminal::signalled;
-use crate::{session, spec};
 
 /// Flags of `run`.
 #[derive(Debug, clap::Args)]
@@ -69,10 +70,10 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "MOUNT")]
     mount: Vec<MountFlag>,
     /// Specify secrets to expose to the program (NAME, or source=…,target=…,uid=…,gid=…,mode=…)
-    #[arg(long, value_parser = files::secret, value_name = "SECRET")]
+    #[arg(long, value_parser = secrets::secret, value_name = "SECRET")]
     secret: Vec<FileFlag>,
     /// Specify configurations to expose to the program (NAME, or source=…,target=…,uid=…,gid=…,mode=…)
-    #[arg(long, value_parser = files::config, value_name = "CONFIG")]
+    #[arg(long, value_parser = secrets::config, value_name = "CONFIG")]
     config: Vec<FileFlag>,
     /// Network attachments (NAME, or name=…,alias=…)
     #[arg(long, value_name = "NETWORK")]
@@ -96,14 +97,14 @@ pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> 
     let (result, is_kept) = tokio::select! {
         biased;
         interrupted = signalled() => (interrupted, false),
-        outcome = attend(client, &job, &args) => match outcome {
+        outcome = attach_to_job(client, &job, &args) => match outcome {
             // Nodes would go on trying to start a program that did not run.
             Ok(outcome) => (outcome.report(), !args.rm && matches!(outcome, Outcome::Exited(_))),
             Err(CliError::Detached) => {
                 eprintln!("\nthe program goes on: 'shoal attach {job}' returns to it, 'shoal service rm {job}' ends it");
                 (Ok(()), true)
             }
-            Err(interrupted @ CliError::Ended(_)) => (Err(interrupted), false),
+            Err(interrupted @ CliError::Exited(_)) => (Err(interrupted), false),
             // If the daemon cannot be asked, the program may still run, and is not stopped for that.
             Err(error) => return Err(error),
         },
@@ -119,8 +120,16 @@ async fn create(client: &Client, args: &RunArgs) -> Result<String, CliError> {
     let mut spec = build(args)?;
     let template = &mut spec.task_template;
     networks::change(&mut template.networks, &[], networks::resolve(client, &args.network).await?)?;
-    files::change_secrets(&mut template.container_spec, &[], files::resolve(client, Kind::Secret, &args.secret).await?);
-    files::change_configs(&mut template.container_spec, &[], files::resolve(client, Kind::Config, &args.config).await?);
+    secrets::change_secrets(
+        &mut template.container_spec,
+        &[],
+        secrets::resolve(client, Kind::Secret, &args.secret).await?,
+    );
+    secrets::change_configs(
+        &mut template.container_spec,
+        &[],
+        secrets::resolve(client, Kind::Config, &args.config).await?,
+    );
     let auth = registry::header(&args.image, args.registry).await?;
     let unpinned = registry::pin(client, template, args.registry, auth.as_deref()).await?;
     let created: Created = client.post_as(auth.as_deref(), "/services/create", &spec).await?;
@@ -135,7 +144,7 @@ fn build(args: &RunArgs) -> Result<ServiceSpec, CliError> {
     spec.labels.insert(ON_NODE_LOSS.to_owned(), WAIT.to_owned());
     let template = &mut spec.task_template;
     template.restart_policy.condition = RestartCondition::None;
-    spec::change_list(&mut template.placement.constraints, &[], &args.constraint);
+    service::change_list(&mut template.placement.constraints, &[], &args.constraint);
     let container = &mut template.container_spec;
     (container.image, container.args) = (args.image.clone(), args.args.clone());
     (container.user, container.dir) = (args.user.clone(), args.workdir.clone());
@@ -149,39 +158,39 @@ fn build(args: &RunArgs) -> Result<ServiceSpec, CliError> {
     }
     container.command.extend(args.entrypoint.clone());
     for file in &args.env_file {
-        spec::change_env(&mut container.env, &[], &spec::env_from_file(file)?);
+        service::change_env(&mut container.env, &[], &service::env_from_file(file)?);
     }
-    spec::change_env(&mut container.env, &[], &spec::env_from_flags(&args.env)?);
+    service::change_env(&mut container.env, &[], &service::env_from_flags(&args.env)?);
     mounts::change(&mut container.mounts, &[], &args.mount)?;
     Ok(spec)
 }
 
 /// Connects the user with a job's task, and waits for its end.
-async fn attend(client: &Client, job: &str, args: &RunArgs) -> Result<Outcome, CliError> {
-    let (task, began) = started(client, job).await?;
-    if let Some(outcome @ Outcome::NotRun(_)) = attending::outcome(&task) {
+async fn attach_to_job(client: &Client, job: &str, args: &RunArgs) -> Result<Outcome, CliError> {
+    let (task, began) = wait_for_start(client, job).await?;
+    if let Some(outcome @ Outcome::NotRun(_)) = attach::outcome(&task) {
         return Ok(outcome);
     }
     let keys = args.interactive.then(|| args.detach_keys.clone().unwrap_or_default());
-    Attended::new(client, &task, args.tty, keys).join_from_start(began).await
+    AttachedTask::new(client, &task, args.tty, keys).attach_from_start(began).await
 }
 
-/// Waits until the job's task is being started, and says what it waits for. Also returns the time of the look before.
-async fn started(client: &Client, job: &str) -> Result<(Task, Instant), CliError> {
-    let mut looked = Instant::now();
+/// Waits until the job's task is being started, and says what it waits for. Also returns the time of the previous poll.
+async fn wait_for_start(client: &Client, job: &str) -> Result<(Task, Instant), CliError> {
+    let mut polled = Instant::now();
     let path = format!("/tasks?{}", query(&[Filter::new("service", job)]));
-    let mut said = String::new();
+    let mut message = String::new();
     loop {
-        let before = std::mem::replace(&mut looked, Instant::now());
+        let before = std::mem::replace(&mut polled, Instant::now());
         let tasks: Vec<Task> = client.get(&path).await?;
         match tasks.into_iter().min_by_key(|task| shoal_protocol::WallTime::parse(&task.created_at)) {
             Some(task) if task.status.state >= TaskState::Starting => return Ok((task, before)),
-            Some(task) if !remark(&task).is_empty() && remark(&task) != said => {
-                said = remark(&task).to_owned();
-                eprintln!("waiting: {}", printable(&said));
+            Some(task) if !remark(&task).is_empty() && remark(&task) != message => {
+                message = remark(&task).to_owned();
+                eprintln!("waiting: {}", printable(&message));
             }
             Some(_) | None => {}
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

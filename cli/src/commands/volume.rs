@@ -4,18 +4,18 @@ mod archive;
 mod create;
 mod inspect;
 mod ls;
-mod moving;
+mod mv;
 mod prune;
 mod rm;
 
 use clap::Subcommand;
-use shoal_protocol::docker_api::{NodeVolumes, PlacedVolume};
-use shoal_protocol::natural::sort_by_name;
+use shoal_protocol::docker_api::{NodeVolume, NodeVolumes};
+use shoal_protocol::natural_sort::sort_by_name;
 
 use crate::client::{Client, escape};
 use crate::error::CliError;
 
-pub(crate) use moving::follow;
+pub(crate) use self::mv::follow;
 
 /// The subcommands of `shoal volume`.
 #[derive(Debug, Subcommand)]
@@ -30,7 +30,7 @@ pub(crate) enum VolumeCommand {
     #[command(visible_alias = "list")]
     Ls(ls::LsArgs),
     /// Move a volume and the tasks that use it to another node
-    Move(moving::MoveArgs),
+    Move(mv::MoveArgs),
     /// Remove unused volumes on all nodes, named ones as well
     Prune(prune::PruneArgs),
     /// Create a volume from a tar archive on STDIN
@@ -48,7 +48,7 @@ impl VolumeCommand {
             Self::Create(args) => create::run(client, args).await,
             Self::Inspect(args) => inspect::run(client, args).await,
             Self::Ls(args) => ls::run(client, args).await,
-            Self::Move(args) => moving::run(client, args).await,
+            Self::Move(args) => mv::run(client, args).await,
             Self::Prune(args) => prune::run(client, args).await,
             Self::Restore(args) => archive::restore(client, args).await,
             Self::Rm(args) => rm::run(client, args).await,
@@ -58,7 +58,7 @@ impl VolumeCommand {
 
 /// Lists the volumes of all nodes, ordered by host name. With `sizes`, the files are counted. Prints a warning for each
 /// node that does not answer.
-async fn everywhere(client: &Client, sizes: bool) -> Result<Vec<NodeVolumes>, CliError> {
+async fn list_on_all_nodes(client: &Client, sizes: bool) -> Result<Vec<NodeVolumes>, CliError> {
     let mut nodes: Vec<NodeVolumes> = client.get(&format!("/shoal/volumes?size={}", u8::from(sizes))).await?;
     sort_by_name(&mut nodes, |node| &node.hostname);
     for node in nodes.iter().filter(|node| !node.error.is_empty()) {
@@ -69,10 +69,10 @@ async fn everywhere(client: &Client, sizes: bool) -> Result<Vec<NodeVolumes>, Cl
 }
 
 /// Returns the node that has a volume. Without `node`, searches all nodes for it.
-async fn holder(client: &Client, name: &str, node: Option<&str>) -> Result<String, CliError> {
+async fn owning_node(client: &Client, name: &str, node: Option<&str>) -> Result<String, CliError> {
     match node {
         Some(node) => Ok(node.to_owned()),
-        None => Ok(find(&everywhere(client, false).await?, name)?.0.id.clone()),
+        None => Ok(find(&list_on_all_nodes(client, false).await?, name)?.0.id.clone()),
     }
 }
 
@@ -82,7 +82,7 @@ fn path(name: &str, what: &str, node: &str) -> String {
 }
 
 /// Returns the volume of a name with its node. Fails if no node or more than one has such a volume.
-fn find<'a>(nodes: &'a [NodeVolumes], name: &str) -> Result<(&'a NodeVolumes, &'a PlacedVolume), CliError> {
+fn find<'a>(nodes: &'a [NodeVolumes], name: &str) -> Result<(&'a NodeVolumes, &'a NodeVolume), CliError> {
     let all = nodes.iter().flat_map(|node| node.volumes.iter().map(move |volume| (node, volume)));
     let found: Vec<_> = all.filter(|(_, volume)| volume.name == name).collect();
     match found[..] {
@@ -106,7 +106,7 @@ mod tests {
     fn a_volume_is_found_if_there_is_one_of_its_name() {
         let node = |hostname: &str, names: &[&str]| NodeVolumes {
             hostname: hostname.to_owned(),
-            volumes: names.iter().map(|name| PlacedVolume { name: (*name).to_owned(), ..Default::default() }).collect(),
+            volumes: names.iter().map(|name| NodeVolume { name: (*name).to_owned(), ..Default::default() }).collect(),
             ..NodeVolumes::default()
         };
         let nodes = [node("n1", &["a", "b"]), node("n2", &["b"])];

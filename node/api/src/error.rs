@@ -4,12 +4,15 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
+use shoal_containers::driver::DriverError;
 use shoal_protocol::docker_api::KnownError;
 use shoal_protocol::spec::SpecError;
 use shoal_protocol::write::WriteError;
 
+use crate::BODY_BYTES_MAX;
+
 /// The error of a worker for requests that only managers answer. Source: Docker Engine 20.10, as captured.
-const ONLY_MANAGERS: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. \
+const NOT_MANAGER: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. \
                              Please run this command on a manager node or promote the current node to a manager.";
 
 /// The error for creating or joining a cluster on a node that already is a member. Source: Docker Engine, the same
@@ -37,7 +40,7 @@ impl ApiError {
         Self { status, message: message.into() }
     }
 
-    /// Returns the error for a malformed or meaningless request (400).
+    /// Returns the error for a malformed or invalid request (400).
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
@@ -47,7 +50,7 @@ impl ApiError {
         Self::new(StatusCode::NOT_FOUND, format!("{kind} {name} not found"))
     }
 
-    /// Returns the error for an identifier prefix that fits several objects (400).
+    /// Returns the error for an identifier prefix that matches several objects (400).
     pub fn ambiguous(kind: &str, name: &str, count: usize) -> Self {
         Self::invalid(format!("{kind} {name} is ambiguous ({count} matches found)"))
     }
@@ -57,8 +60,8 @@ impl ApiError {
         Self::new(StatusCode::NOT_IMPLEMENTED, format!("{what} is not supported yet"))
     }
 
-    /// Returns the error for a Docker feature that has no meaning in shoal (501); `instead` names the alternative.
-    pub fn meaningless(what: &str, instead: &str) -> Self {
+    /// Returns the error for a Docker feature that is not supported here (501); `instead` names the alternative.
+    pub fn unsupported_with_hint(what: &str, instead: &str) -> Self {
         Self::new(StatusCode::NOT_IMPLEMENTED, format!("{what} is not supported: {instead}"))
     }
 
@@ -77,9 +80,9 @@ impl ApiError {
         Self::unavailable(format!("this node does not take part in its cluster yet: {missing}"))
     }
 
-    /// Returns the error for a worker that cannot decrypt the answer, which only managers can (503).
-    pub fn only_managers() -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, ONLY_MANAGERS)
+    /// Returns the error for a worker that cannot decrypt the response, which only managers can (503).
+    pub fn not_manager() -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, NOT_MANAGER)
     }
 
     /// Returns the error for a node that cannot answer now, because it shuts down or is overloaded (503).
@@ -118,7 +121,7 @@ impl From<WriteError> for ApiError {
             WriteError::NotFound(_) => return Self::new(StatusCode::NOT_FOUND, text),
             WriteError::NoQuorum(_) | WriteError::ShuttingDown => return Self::unavailable(text),
             WriteError::NotManager { managers } => {
-                return Self::unavailable(format!("{ONLY_MANAGERS} Managers: {}", managers.join(", ")));
+                return Self::unavailable(format!("{NOT_MANAGER} Managers: {}", managers.join(", ")));
             }
             WriteError::NoCluster => return Self::not_in_cluster(),
             WriteError::Storage(_) => return Self::new(StatusCode::INSUFFICIENT_STORAGE, text),
@@ -128,12 +131,35 @@ impl From<WriteError> for ApiError {
     }
 }
 
+impl From<DriverError> for ApiError {
+    fn from(error: DriverError) -> Self {
+        let status = match &error {
+            DriverError::NoSuchImage { .. } | DriverError::NotPulled { .. } | DriverError::NoSuchTask(_) => {
+                StatusCode::NOT_FOUND
+            }
+            DriverError::Refused(_) => StatusCode::CONFLICT,
+            DriverError::Invalid(_) | DriverError::CannotExecute { .. } => StatusCode::BAD_REQUEST,
+            DriverError::Full { .. } => StatusCode::INSUFFICIENT_STORAGE,
+            DriverError::Failed { .. } => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        Self::new(status, error.to_string())
+    }
+}
+
+/// Returns the message in the body of an error response.
+pub async fn read_error_message(response: Response) -> String {
+    let status = response.status();
+    let body = axum::body::to_bytes(response.into_body(), BODY_BYTES_MAX).await.unwrap_or_default();
+    let value = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
+    value["message"].as_str().map_or_else(|| status.to_string(), str::to_owned)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn refusals_have_dockers_status_and_words() {
+    fn write_errors_have_dockers_status_and_message() {
         for (error, status, message) in [
             (WriteError::Invalid("no".into()), 400, "rpc error: code = InvalidArgument desc = no"),
             (WriteError::NotFound("service x not found".into()), 404, "service x not found"),
@@ -154,7 +180,7 @@ mod tests {
             (
                 WriteError::NotManager { managers: vec!["10.0.0.1:2377".into()] },
                 503,
-                &format!("{ONLY_MANAGERS} Managers: 10.0.0.1:2377"),
+                &format!("{NOT_MANAGER} Managers: 10.0.0.1:2377"),
             ),
             (WriteError::Storage("/data: full".into()), 507, "/data: full"),
             (WriteError::Busy, 429, "too many writes are waiting; try again"),

@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use async_trait::async_trait;
@@ -13,24 +13,25 @@ use axum::extract::Request;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures::StreamExt;
-use futures::stream;
+use futures::{StreamExt, stream};
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 use shoal_containers::docker::network::engine_names;
-use shoal_containers::driver::exec::{Launched, Program};
+use shoal_containers::driver::container_manager::ContainerManager;
+use shoal_containers::driver::exec::{ExecProcess, Program};
 use shoal_containers::driver::inventory::Inventory;
 use shoal_containers::driver::volumes::Volumes;
 use shoal_containers::driver::{DriverError, ImageInfo, LogLine, LogQuery, LogStream, Processes, RemovedImage};
 use shoal_containers::moves::Moves;
-use shoal_control::core::write_rules;
+use shoal_control::core::catalog::write_rules;
 use shoal_control::overlay::Attachment;
 use shoal_control::renewal::Validity;
 use shoal_control::store::Store;
 use shoal_identity::{Backup, ManagerKey, Purpose, UnlockKey};
-use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReach};
+use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
 use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::object::{self, Sealed};
 use shoal_protocol::record::SlotName;
@@ -47,32 +48,24 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-use super::frames;
-use super::listen::Socket;
-use super::read::Source;
-use super::snapshot::NodeState;
-use super::status::{LeaseFacts, NodeFacts, StatusFacts};
-use super::{
-    ApiError, Backend, Engine, Founding, Hub, Joining, LogLines, Metrics, Reserved, Rotation, Snapshot, StatusReport,
-    Want, router,
+use crate::backend::{
+    AddressReservation, ClusterUpdate, InitOptions, JoinOptions, LocalBackend, LogLines, LogsBackend, ProxyBackend,
+    ShoalBackend, SnapshotBackend, SwarmBackend, SystemBackend,
 };
+use crate::server::frames;
+use crate::server::listen::UnixSocket;
+use crate::snapshot::NodeState;
+use crate::snapshot::source::Source;
+use crate::snapshot::status::{LeaseFacts, NodeFacts, StatusFacts};
+use crate::{ApiError, DockerProxy, EventBus, Metrics, Snapshot, SnapshotQuery, StatusReport, router};
 
-mod by_hand;
-mod callers;
-mod containers;
-mod engine;
+mod docker_proxy;
 mod events;
-mod exec;
+mod local;
 mod logs;
-mod networks;
-mod objects;
 mod page;
-mod reads;
-mod standalone;
-mod stats;
+mod server;
 mod swarm;
-mod unreadable;
-mod writes;
 
 const ME: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);
@@ -81,34 +74,34 @@ const NOW: WallTime = WallTime(1_795_398_720_000_000_000);
 const SPEC: &str = r#"{"Name":"web","Labels":{"tier":"front"},"TaskTemplate":{"ContainerSpec":{"Image":"lab/web:1","Init":false}},"Mode":{"Replicated":{"Replicas":3}},"EndpointSpec":{"Mode":"vip","Ports":[{"Protocol":"tcp","TargetPort":80,"PublishedPort":8080,"PublishMode":"ingress"}]}}"#;
 
 /// A node whose replicated state the tests fill.
-struct Fake {
+struct FakeBackend {
     store: Mutex<Store>,
     role: Role,
     in_cluster: bool,
-    other_is: NodeState,
+    other_state: NodeState,
     writes: Mutex<Vec<Write>>,
     /// The key that unlocks this node; `None` if it is not locked.
     lock: Option<UnlockKey>,
     /// What this node waits for, if anything.
-    missing: Option<String>,
+    waiting_for: Option<String>,
     /// The parameters of the clusters that were created.
-    made: Mutex<Vec<Founding>>,
+    initialized: Mutex<Vec<InitOptions>>,
     /// The parameters with which clusters were joined.
-    joined: Mutex<Vec<Joining>>,
+    joined: Mutex<Vec<JoinOptions>>,
     /// The backups that were restored: number of records, availability, and whether it was forced.
     restored: Mutex<Vec<(usize, Availability, bool)>>,
-    rotations: Mutex<Vec<Rotation>>,
-    refusal: Mutex<Option<WriteError>>,
+    rotations: Mutex<Vec<ClusterUpdate>>,
+    write_error: Mutex<Option<WriteError>>,
     loaded: Mutex<Vec<Vec<u8>>>,
     /// The tasks whose output was read.
-    read: Mutex<Vec<TaskId>>,
+    logs_read: Mutex<Vec<TaskId>>,
     /// The other node's responses to requests for output; the last one is repeated.
-    answers: Mutex<VecDeque<Result<Body, ApiError>>>,
+    peer_responses: Mutex<VecDeque<Result<Body, ApiError>>>,
     /// The requests that the other node received.
-    asked: Mutex<Vec<String>>,
-    engine: Option<Arc<Engine>>,
+    peer_requests: Mutex<Vec<String>>,
+    engine: Option<Arc<DockerProxy>>,
     inventory: Option<Arc<dyn Inventory>>,
-    events: Arc<Hub>,
+    events: Arc<EventBus>,
     /// Number of reservations of addresses.
     reserved: AtomicU32,
 }
@@ -194,7 +187,7 @@ fn slot(store: &mut Store, service: ServiceId, number: u32, node: Option<NodeId>
     }
 }
 
-impl Fake {
+impl FakeBackend {
     fn new() -> Self {
         let mut store = Store::new();
         let root = "-----BEGIN CERTIFICATE-----\n".to_owned();
@@ -211,19 +204,19 @@ impl Fake {
             store: Mutex::new(store),
             role: Role::Manager,
             in_cluster: true,
-            other_is: NodeState::Ready,
+            other_state: NodeState::Ready,
             writes: Mutex::default(),
             rotations: Mutex::default(),
             lock: None,
-            missing: None,
-            made: Mutex::default(),
+            waiting_for: None,
+            initialized: Mutex::default(),
             joined: Mutex::default(),
             restored: Mutex::default(),
-            refusal: Mutex::default(),
+            write_error: Mutex::default(),
             loaded: Mutex::default(),
-            read: Mutex::default(),
-            answers: Mutex::default(),
-            asked: Mutex::default(),
+            logs_read: Mutex::default(),
+            peer_responses: Mutex::default(),
+            peer_requests: Mutex::default(),
             engine: None,
             inventory: None,
             events: Arc::default(),
@@ -232,7 +225,7 @@ impl Fake {
     }
 
     fn state(&self, node: NodeId) -> NodeState {
-        if node == OTHER { self.other_is } else { NodeState::Ready }
+        if node == OTHER { self.other_state } else { NodeState::Ready }
     }
 }
 
@@ -240,39 +233,41 @@ fn line(text: &str, stream: LogStream) -> Result<LogLine, DriverError> {
     Ok(LogLine { stream, time: WallTime(0), bytes: Bytes::copy_from_slice(text.as_bytes()) })
 }
 
-#[async_trait]
-impl Backend for Fake {
-    fn node(&self) -> NodeStatus {
+impl SystemBackend for FakeBackend {
+    fn node_status(&self) -> NodeStatus {
         status_of("n1")
     }
 
-    fn is_output_open(&self) -> bool {
-        false
+    fn is_locked(&self) -> bool {
+        self.lock.is_some()
     }
 
-    fn events(&self) -> Arc<Hub> {
+    fn waiting_for(&self) -> Option<String> {
+        self.waiting_for.clone()
+    }
+
+    fn events(&self) -> Arc<EventBus> {
         self.events.clone()
     }
 
     fn now(&self) -> WallTime {
         NOW
     }
+}
 
-    fn engine(&self) -> Option<Arc<Engine>> {
-        self.engine.clone()
-    }
-
-    async fn snapshot(&self, want: Want) -> Result<Snapshot, ApiError> {
-        if !self.in_cluster && self.made.lock().unwrap().is_empty() {
+#[async_trait]
+impl SnapshotBackend for FakeBackend {
+    async fn snapshot(&self, want: SnapshotQuery) -> Result<Snapshot, ApiError> {
+        if !self.in_cluster && self.initialized.lock().is_empty() {
             return Err(ApiError::not_in_cluster());
         }
-        let store = self.store.lock().unwrap();
+        let store = self.store.lock();
         let state = |node| self.state(node);
         Ok(Source { store: &store, me: ME, role: self.role, leader: Some(ME), rotating: false, state: &state }
             .snapshot(&want))
     }
 
-    async fn changes(&self) -> Result<watch::Receiver<()>, ApiError> {
+    async fn watch_changes(&self) -> Result<watch::Receiver<()>, ApiError> {
         Ok(watch::channel(()).1)
     }
 
@@ -286,40 +281,55 @@ impl Backend for Fake {
             voters: VoterSet::default(),
             leases: vec![LeaseFacts { lease: LeaseId::CATALOG, holder: Some((ME, 1)), expires_in: None }],
             nodes: nodes.to_vec(),
-            level: Level::OWN,
+            level: Level::CURRENT,
             quarantined: 0,
-            troubles: Vec::new(),
+            failures: Vec::new(),
             notes: Vec::new(),
             certificate: Validity { expires: WallTime(u64::MAX), lifetime: std::time::Duration::MAX },
             now: WallTime(0),
         }))
     }
+}
 
-    async fn reserve(&self, networks: BTreeSet<ObjectId>) -> Result<Reserved, ApiError> {
-        let place = |network: ObjectId| {
-            let name = self.store.lock().unwrap().object(Kind::Network, network).unwrap().name.clone();
-            let subnet = "10.0.1.0/24".parse().unwrap();
-            let address = Ipv4Addr::new(10, 0, 1, 9);
-            let gateway = Ipv4Addr::new(10, 0, 1, 1);
-            let [engine_name, _] = engine_names(network, &name, subnet);
-            (
-                Attachment { network, name, address, subnet, gateway, ipv6: None, mtu: 1420, is_internal: false },
-                engine_name,
-            )
-        };
-        let id = TaskId(self.reserved.fetch_add(1, Ordering::SeqCst).into());
-        Ok(Reserved { id, node: ME, places: networks.into_iter().map(place).collect() })
+#[async_trait]
+impl ProxyBackend for FakeBackend {
+    fn engine(&self) -> Option<Arc<DockerProxy>> {
+        self.engine.clone()
     }
 
-    async fn release(&self, _: TaskId) {
-        self.reserved.fetch_sub(1, Ordering::SeqCst);
+    async fn forward(&self, node: NodeId, request: Request) -> Result<Response, ApiError> {
+        assert_eq!(node, OTHER);
+        if request.uri().path().contains("/exec") {
+            self.peer_requests.lock().push(format!("{} {}", request.method(), request.uri().path()));
+            return Ok("{}".into_response());
+        }
+        if request.method() == Method::POST {
+            let bytes = request.into_body().collect().await.unwrap().to_bytes();
+            self.loaded.lock().push(bytes.to_vec());
+            return Ok("{\"stream\":\"Loaded image: lab/web:1\\n\"}\n".into_response());
+        }
+        if request.uri().path() == "/shoal/networks/check" {
+            return Ok(format!("[{{\"Error\":\"asked for {}\"}}]", request.uri().query().unwrap()).into_response());
+        }
+        if request.uri().path() == "/shoal/stats" {
+            return Ok(r#"[{"Tasks": [{"Name": "web.2"}]}]"#.into_response());
+        }
+        assert!(request.uri().path().ends_with("/logs"), "{}", request.uri());
+        assert!(request.headers().contains_key("x-shoal-forwarded"));
+        self.peer_requests.lock().push(request.uri().query().unwrap_or_default().to_owned());
+        let remote = Body::from(frames::frame(LogStream::Stdout, &[b"1970-01-01T00:00:00.000000000Z far \n"]));
+        let response = self.peer_responses.lock().pop_front();
+        response.unwrap_or(Ok(remote)).map(IntoResponse::into_response)
     }
+}
 
+#[async_trait]
+impl SwarmBackend for FakeBackend {
     async fn write(&self, write: Write) -> Result<Written, WriteError> {
-        if let Some(error) = self.refusal.lock().unwrap().clone() {
+        if let Some(error) = self.write_error.lock().clone() {
             return Err(error);
         }
-        let mut store = self.store.lock().unwrap();
+        let mut store = self.store.lock();
         let mut warnings = Vec::new();
         let index = match &write {
             Write::CreateService { id, spec, .. } => {
@@ -331,7 +341,7 @@ impl Backend for Fake {
                 version + 1
             }
             Write::CreateObject { .. } | Write::UpdateObject { .. } | Write::RemoveObject { .. } => {
-                let at = write_rules::Moment { index: store.last_index() + 1, wall: WallTime(7_000_000_000) };
+                let at = write_rules::WriteVersion { index: store.last_index() + 1, wall: WallTime(7_000_000_000) };
                 let decision = write_rules::plan_write(&write, &store, |_| false, at)?;
                 for (key, value) in decision.changes {
                     let stamp = Stamp { lineage: 0, epoch: 1, seq: store.stamp(&key).map_or(1, |stamp| stamp.seq + 1) };
@@ -342,7 +352,7 @@ impl Backend for Fake {
             }
             _ => 0,
         };
-        self.writes.lock().unwrap().push(write);
+        self.writes.lock().push(write);
         Ok(Written { index, warnings })
     }
 
@@ -352,26 +362,22 @@ impl Backend for Fake {
         Ok(Sealed { key_generation: 1, data: [&[0; object::SEAL_BYTES], hidden.as_slice()].concat() })
     }
 
-    async fn holds(&self, id: ObjectId, data: Zeroizing<Vec<u8>>) -> Result<bool, WriteError> {
-        let stored = self.store.lock().unwrap().object_with_data(Kind::Secret, id).unwrap().data;
+    async fn secret_equals(&self, id: ObjectId, data: Zeroizing<Vec<u8>>) -> Result<bool, WriteError> {
+        let stored = self.store.lock().object_with_data(Kind::Secret, id).unwrap().data;
         Ok(stored == self.seal(id.into(), data).await?.data)
     }
 
-    fn is_locked(&self) -> bool {
-        self.lock.is_some()
-    }
-
-    fn missing(&self) -> Option<String> {
-        self.missing.clone()
-    }
-
-    async fn init(&self, founding: Founding) -> Result<(), ApiError> {
-        self.made.lock().unwrap().push(founding);
+    async fn init(&self, options: InitOptions) -> Result<(), ApiError> {
+        self.initialized.lock().push(options);
         Ok(())
     }
 
-    async fn join(&self, joining: Joining) -> Result<(), ApiError> {
-        self.joined.lock().unwrap().push(joining);
+    async fn join(&self, options: JoinOptions) -> Result<(), ApiError> {
+        self.joined.lock().push(options);
+        Ok(())
+    }
+
+    async fn leave(&self, _: bool) -> Result<(), ApiError> {
         Ok(())
     }
 
@@ -383,55 +389,37 @@ impl Backend for Fake {
     }
 
     async fn unlock_key(&self) -> Result<Option<Zeroizing<String>>, ApiError> {
-        let is_on = self.store.lock().unwrap().cluster().unwrap().settings.auto_lock;
+        let is_on = self.store.lock().cluster().unwrap().settings.auto_lock;
         Ok(is_on.then(|| Zeroizing::new("SWMKEY-1-x".to_owned())))
     }
 
-    async fn recover(&self) -> Result<Vec<String>, ApiError> {
-        Err(ApiError::invalid("a majority answers"))
-    }
-
-    async fn backup(&self) -> Result<Backup, ApiError> {
-        let store = self.store.lock().unwrap();
-        let records = store.keys().filter_map(|key| store.record(key)).collect();
-        let key = ManagerKey::generate().unwrap();
-        Ok(Backup { made: NOW, key, applied: Default::default(), records })
-    }
-
-    async fn restore(&self, backup: Backup, availability: Availability, force: bool) -> Result<(), ApiError> {
-        self.restored.lock().unwrap().push((backup.records.len(), availability, force));
-        Ok(())
-    }
-
-    async fn leave(&self, _: bool) -> Result<(), ApiError> {
-        Ok(())
-    }
-
-    async fn tokens(&self) -> Result<JoinTokens, ApiError> {
+    async fn join_tokens(&self) -> Result<JoinTokens, ApiError> {
         Ok(JoinTokens { worker: "SWMTKN-1-w".to_owned(), manager: "SWMTKN-1-m".to_owned() })
     }
 
-    async fn rotate(&self, what: Rotation, version: u64) -> Result<Written, WriteError> {
+    async fn rotate(&self, what: ClusterUpdate, version: u64) -> Result<Written, WriteError> {
         assert_eq!(version, 3);
-        self.rotations.lock().unwrap().push(what);
+        self.rotations.lock().push(what);
         Ok(Written { index: 4, warnings: Vec::new() })
     }
+}
 
-    async fn logs(&self, task: TaskId, _: LogQuery) -> Result<LogLines, DriverError> {
-        self.read.lock().unwrap().push(task);
-        Ok(stream::iter([line("hello\n", LogStream::Stdout), line("oops\n", LogStream::Stderr)]).boxed())
+#[async_trait]
+impl LocalBackend for FakeBackend {
+    async fn inventory(&self) -> Result<Arc<dyn Inventory>, ApiError> {
+        self.inventory.clone().ok_or_else(|| ApiError::unsupported("looking at containers"))
     }
 
-    async fn execute(&self, task: TaskId, _: &Program) -> Result<Launched, DriverError> {
+    async fn container_manager(&self) -> Result<Arc<dyn ContainerManager>, ApiError> {
+        Err(ApiError::unsupported("keeping containers with this node's driver"))
+    }
+
+    async fn execute(&self, task: TaskId, _: &Program) -> Result<ExecProcess, DriverError> {
         Err(DriverError::NoSuchTask(task))
     }
 
     async fn stats(&self, task: TaskId) -> Result<ContainerStats, DriverError> {
-        Ok(stats::of_task(task))
-    }
-
-    async fn remove_container(&self, _: TaskId) -> Result<(), DriverError> {
-        Ok(())
+        Ok(local::stats::task_stats(task))
     }
 
     async fn processes(&self, _: TaskId, ps_args: &str) -> Result<Processes, DriverError> {
@@ -439,16 +427,8 @@ impl Backend for Fake {
         Ok(Processes { titles: vec!["PID".to_owned(), "CMD".to_owned()], rows })
     }
 
-    async fn load_image(&self, mut archive: Box<dyn AsyncRead + Send + Unpin>) -> Result<Vec<String>, DriverError> {
-        let mut bytes = vec![0; 4];
-        let read = archive.read_exact(&mut bytes).await;
-        read.map_err(|error| DriverError::Invalid(error.to_string()))?;
-        if bytes == b"full" {
-            return Err(DriverError::Full { path: "/data".into() });
-        }
-        archive.read_to_end(&mut bytes).await.map_err(|error| DriverError::Invalid(error.to_string()))?;
-        self.loaded.lock().unwrap().push(bytes);
-        Ok(vec!["lab/web:1".to_owned()])
+    async fn remove_container(&self, _: TaskId) -> Result<(), DriverError> {
+        Ok(())
     }
 
     async fn images(&self) -> Result<Vec<ImageInfo>, DriverError> {
@@ -462,20 +442,16 @@ impl Backend for Fake {
         Ok(vec![image])
     }
 
-    async fn volumes(&self) -> Result<Arc<dyn Volumes>, ApiError> {
-        Ok(self.inventory().await?)
-    }
-
-    async fn moves(&self) -> Result<Arc<Moves>, ApiError> {
-        Err(ApiError::unsupported("moving volumes"))
-    }
-
-    async fn keeper(&self) -> Result<Arc<dyn shoal_containers::driver::keeper::Keeper>, ApiError> {
-        Err(ApiError::unsupported("keeping containers with this node's driver"))
-    }
-
-    async fn inventory(&self) -> Result<Arc<dyn Inventory>, ApiError> {
-        self.inventory.clone().ok_or_else(|| ApiError::unsupported("looking at containers"))
+    async fn load_image(&self, mut archive: Box<dyn AsyncRead + Send + Unpin>) -> Result<Vec<String>, DriverError> {
+        let mut bytes = vec![0; 4];
+        let read = archive.read_exact(&mut bytes).await;
+        read.map_err(|error| DriverError::Invalid(error.to_string()))?;
+        if bytes == b"full" {
+            return Err(DriverError::Full { path: "/data".into() });
+        }
+        archive.read_to_end(&mut bytes).await.map_err(|error| DriverError::Invalid(error.to_string()))?;
+        self.loaded.lock().push(bytes);
+        Ok(vec!["lab/web:1".to_owned()])
     }
 
     async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
@@ -490,72 +466,106 @@ impl Backend for Fake {
         }
     }
 
-    async fn reach(&self, service: Option<String>) -> Result<Vec<TaskReach>, ApiError> {
+    async fn volumes(&self) -> Result<Arc<dyn Volumes>, ApiError> {
+        Ok(self.inventory().await?)
+    }
+
+    async fn reserve_addresses(&self, networks: BTreeSet<ObjectId>) -> Result<AddressReservation, ApiError> {
+        let attachment = |network: ObjectId| {
+            let name = self.store.lock().object(Kind::Network, network).unwrap().name.clone();
+            let subnet = "10.0.1.0/24".parse().unwrap();
+            let address = Ipv4Addr::new(10, 0, 1, 9);
+            let gateway = Ipv4Addr::new(10, 0, 1, 1);
+            let [engine_name, _] = engine_names(network, &name, subnet);
+            (
+                Attachment { network, name, address, subnet, gateway, ipv6: None, mtu: 1420, is_internal: false },
+                engine_name,
+            )
+        };
+        let id = TaskId(self.reserved.fetch_add(1, Ordering::SeqCst).into());
+        Ok(AddressReservation { id, node: ME, attachments: networks.into_iter().map(attachment).collect() })
+    }
+
+    async fn release_addresses(&self, _: TaskId) {
+        self.reserved.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+#[async_trait]
+impl LogsBackend for FakeBackend {
+    async fn logs(&self, task: TaskId, _: LogQuery) -> Result<LogLines, DriverError> {
+        self.logs_read.lock().push(task);
+        Ok(stream::iter([line("hello\n", LogStream::Stdout), line("oops\n", LogStream::Stderr)]).boxed())
+    }
+
+    fn workers_read_all_logs(&self) -> bool {
+        false
+    }
+}
+
+#[async_trait]
+impl ShoalBackend for FakeBackend {
+    async fn recover(&self) -> Result<Vec<String>, ApiError> {
+        Err(ApiError::invalid("a majority answers"))
+    }
+
+    async fn backup(&self) -> Result<Backup, ApiError> {
+        let store = self.store.lock();
+        let records = store.keys().filter_map(|key| store.record(key)).collect();
+        let key = ManagerKey::generate().unwrap();
+        Ok(Backup { created: NOW, key, applied: Default::default(), records })
+    }
+
+    async fn restore(&self, backup: Backup, availability: Availability, force: bool) -> Result<(), ApiError> {
+        self.restored.lock().push((backup.records.len(), availability, force));
+        Ok(())
+    }
+
+    async fn volume_moves(&self) -> Result<Arc<Moves>, ApiError> {
+        Err(ApiError::unsupported("moving volumes"))
+    }
+
+    async fn check_networks(&self, service: Option<String>) -> Result<Vec<TaskReachability>, ApiError> {
         if service.as_deref() == Some("silent") {
             return std::future::pending().await;
         }
         let task = format!("{}.1", service.unwrap_or_default());
-        Ok(vec![TaskReach {
+        Ok(vec![TaskReachability {
             network: "skynet".to_owned(),
             task,
             address: "10.0.1.2".to_owned(),
             milliseconds: Some(0.5),
         }])
     }
-
-    async fn forward(&self, node: NodeId, request: Request) -> Result<Response, ApiError> {
-        assert_eq!(node, OTHER);
-        if request.uri().path().contains("/exec") {
-            self.asked.lock().unwrap().push(format!("{} {}", request.method(), request.uri().path()));
-            return Ok("{}".into_response());
-        }
-        if request.method() == Method::POST {
-            let bytes = request.into_body().collect().await.unwrap().to_bytes();
-            self.loaded.lock().unwrap().push(bytes.to_vec());
-            return Ok("{\"stream\":\"Loaded image: lab/web:1\\n\"}\n".into_response());
-        }
-        if request.uri().path() == "/shoal/networks/check" {
-            return Ok(format!("[{{\"Error\":\"asked for {}\"}}]", request.uri().query().unwrap()).into_response());
-        }
-        if request.uri().path() == "/shoal/stats" {
-            return Ok(r#"[{"Tasks": [{"Name": "web.2"}]}]"#.into_response());
-        }
-        assert!(request.uri().path().ends_with("/logs"), "{}", request.uri());
-        assert!(request.headers().contains_key("x-shoal-forwarded"));
-        self.asked.lock().unwrap().push(request.uri().query().unwrap_or_default().to_owned());
-        let far = Body::from(frames::frame(LogStream::Stdout, &[b"1970-01-01T00:00:00.000000000Z far \n"]));
-        let answer = self.answers.lock().unwrap().pop_front();
-        answer.unwrap_or(Ok(far)).map(IntoResponse::into_response)
-    }
 }
 
 /// A fake node with its API served on a socket, and a client for it.
 struct Server {
-    fake: Arc<Fake>,
+    fake: Arc<FakeBackend>,
     path: std::path::PathBuf,
     _dir: tempfile::TempDir,
 }
 
 impl Server {
-    fn start(fake: Fake) -> Self {
+    fn start(fake: FakeBackend) -> Self {
         Self::start_with(fake, Registry::default())
     }
 
-    fn start_with(fake: Fake, registry: Registry) -> Self {
+    fn start_with(fake: FakeBackend, registry: Registry) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("shoal.sock");
         let fake = Arc::new(fake);
         let router = router(fake.clone(), Arc::new(Metrics::new(registry)));
-        tokio::spawn(Socket::bind(&path, false).unwrap().serve(router, std::future::pending()));
+        tokio::spawn(UnixSocket::bind(&path, false).unwrap().serve(router, std::future::pending()));
         Self { fake, path, _dir: dir }
     }
 
     async fn send(&self, method: Method, path: &str, body: impl Into<Bytes>) -> (StatusCode, Bytes) {
-        let (parts, body) = self.send_whole(method, path, body).await;
+        let (parts, body) = self.send_for_parts(method, path, body).await;
         (parts.status, body)
     }
 
-    async fn send_whole(
+    async fn send_for_parts(
         &self,
         method: Method,
         path: &str,
@@ -566,7 +576,7 @@ impl Server {
     }
 
     /// Sends a request with registry credentials.
-    async fn send_as(&self, auth: &str, method: Method, path: &str, body: &'static str) -> (StatusCode, Bytes) {
+    async fn send_with_auth(&self, auth: &str, method: Method, path: &str, body: &'static str) -> (StatusCode, Bytes) {
         let request = Request::builder().method(method).uri(path).header("host", "x").header("X-Registry-Auth", auth);
         let (parts, body) = self.exchange(request.body(Body::from(body)).unwrap()).await;
         (parts.status, body)
@@ -586,7 +596,7 @@ impl Server {
         serde_json::from_slice(&body).unwrap()
     }
 
-    async fn refused(&self, method: Method, path: &str, body: impl Into<Bytes>) -> (u16, String) {
+    async fn expect_error(&self, method: Method, path: &str, body: impl Into<Bytes>) -> (u16, String) {
         let (status, body) = self.send(method, path, body).await;
         let message: Value = serde_json::from_slice(&body).unwrap();
         (status.as_u16(), message["message"].as_str().unwrap().to_owned())

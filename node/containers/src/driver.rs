@@ -7,15 +7,16 @@ use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use shoal_control::task::health::HealthStatus;
-use shoal_control::task::life::shorten;
-use shoal_control::task::{ContainerPlan, Found, Running};
+use shoal_control::task::lifecycle::ellipsize;
+use shoal_control::task::{ContainerPlan, FoundContainer, Running};
+use shoal_images::ImageError;
+pub use shoal_images::{ImageInfo, PULL_TIMEOUT, RemovedImage};
 use shoal_protocol::docker_api::ContainerStats;
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::spec::mount::{Mount, MountKind};
@@ -23,22 +24,19 @@ use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{TaskId, WallTime};
 use tokio::io::AsyncRead;
 
-use self::exec::{Launched, Program};
+use self::exec::{ExecProcess, Program};
 
-pub mod by_hand;
-pub mod data;
+pub mod container_manager;
+pub mod container_ops;
 pub mod exec;
-pub mod files;
 pub mod images;
 pub mod inventory;
-pub mod keeper;
-pub mod lookup;
-pub mod measured;
+pub mod metrics;
+pub mod path_lookup;
+pub mod persistent_data;
+pub mod secrets;
 pub mod standalone;
 pub mod volumes;
-
-/// Time limit for pulling an image. When it passes, the task is rejected and tried on another node.
-pub const PULL_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// Upper bound on the text of an error, in bytes. Errors quote images, registries and engines, whose texts can be of
 /// any length.
@@ -70,6 +68,9 @@ pub enum DriverError {
     /// The task's settings cannot work on any node.
     #[error("{}", shortened(.0))]
     Invalid(String),
+    /// Like [`Self::Invalid`], with a cause for which Docker has an exit code.
+    #[error("{}", shortened(.message))]
+    CannotExecute { cause: ExecFailure, message: String },
     /// A disk is full.
     #[error("no space left on device: {} (make room there)", path.display())]
     Full {
@@ -88,12 +89,54 @@ pub enum DriverError {
     },
 }
 
+/// Why a program could not be executed in a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ExecFailure {
+    /// The program, or a path that its start needs, does not exist.
+    NotFound,
+    /// Access to it was denied, or it is a directory.
+    NotExecutable,
+}
+
 /// Shortens the text of an error to `ERROR_BYTES_MAX` bytes.
 pub fn shortened(text: &str) -> String {
-    shorten(text, ERROR_BYTES_MAX)
+    ellipsize(text, ERROR_BYTES_MAX)
 }
 
 impl DriverError {
+    /// Returns the error for settings that cannot work, with their cause if it is known.
+    pub(crate) fn invalid(cause: Option<ExecFailure>, message: String) -> Self {
+        match cause {
+            Some(cause) => Self::CannotExecute { cause, message },
+            None => Self::Invalid(message),
+        }
+    }
+
+    /// Returns the exit code of a container that failed to start. Source: moby, `setExitCodeFromError`.
+    pub(crate) fn start_exit_code(&self) -> i32 {
+        let Self::CannotExecute { cause, .. } = self else { return 128 };
+        match cause {
+            ExecFailure::NotFound => 127,
+            ExecFailure::NotExecutable => 126,
+        }
+    }
+
+    /// Returns the exit code of an exec that failed to start. Source: moby, `translateContainerdStartErr`.
+    pub fn exec_exit_code(&self) -> i32 {
+        if matches!(self, Self::CannotExecute { cause: ExecFailure::NotFound, .. }) { 127 } else { 126 }
+    }
+
+    /// Converts an error of the image store. `node` is the host name of this node.
+    pub(crate) fn from_image(error: ImageError, node: &str) -> Self {
+        match error {
+            ImageError::Invalid(text) => Self::Invalid(text),
+            ImageError::Missing(image) => Self::NoSuchImage { image, node: node.to_owned() },
+            ImageError::InUse(text) => Self::Refused(text),
+            ImageError::Io { what, source } => Self::Failed { what, source: source.into() },
+        }
+    }
+
     /// Returns [`DriverError::Full`] for `path` if a full disk caused this error, else the error itself.
     #[must_use]
     pub fn or_full(self, path: &Path) -> Self {
@@ -110,37 +153,37 @@ fn is_full(error: &(dyn Error + 'static)) -> bool {
         .any(|error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
 }
 
-/// The line that stands for output which was rotated away before a slow reader came to it.
+/// The line that replaces output which was rotated away before a slow reader got to it.
 pub const LOG_GAP: &str =
     "shoal: output is missing here, as it was rotated away before it was read; raise --log-opt max-size\n";
 
-/// Creates missing sources of bind mounts where the mount asks for it. Fails in Docker's words if another source is
+/// Creates missing sources of bind mounts where the mount asks for it. Fails with Docker's message if another source is
 /// missing.
-pub fn make_sources(plan: &ContainerPlan) -> Result<(), DriverError> {
+pub fn create_bind_sources(plan: &ContainerPlan) -> Result<(), DriverError> {
     for Mount { source, bind_options, .. } in plan.spec.mounts.iter().filter(|mount| mount.kind == MountKind::Bind) {
         if std::fs::metadata(source).is_ok() {
             continue;
         }
         if !bind_options.as_ref().is_some_and(|options| options.create_mountpoint) {
-            return Err(DriverError::Refused(missing_source_text(source)));
+            return Err(DriverError::Refused(missing_source_message(source)));
         }
         std::fs::create_dir_all(source).map_err(|error| {
-            DriverError::Refused(format!("failed to make the source of a bind mount, {source}: {error}"))
+            DriverError::Refused(format!("failed to create the source of a bind mount, {source}: {error}"))
         })?;
     }
     Ok(())
 }
 
-pub fn missing_source_text(source: &str) -> String {
+pub fn missing_source_message(source: &str) -> String {
     format!("invalid mount config for type \"bind\": bind source path does not exist: {source}")
 }
 
-/// The end of a container.
+/// The exit status of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exit {
     /// Exit code; 128 + signal if a signal killed it.
     pub code: i32,
-    /// Explanation for people; empty if the exit code says enough.
+    /// A message for users; empty if the exit code says enough.
     pub error: String,
 }
 
@@ -162,7 +205,7 @@ pub struct Capacity {
 
 impl Capacity {
     /// Returns the cores and the memory of this machine.
-    pub fn of_machine() -> std::io::Result<Self> {
+    pub fn of_host() -> std::io::Result<Self> {
         let cores = std::thread::available_parallelism()?;
         let memory = rustix::system::sysinfo();
         Ok(Self {
@@ -172,33 +215,8 @@ impl Capacity {
     }
 }
 
-/// An image on this node. Source: Docker Engine API v1.50, `ImageSummary`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ImageInfo {
-    /// `sha256:` and the 64 hexadecimal digits of its configuration's digest.
-    pub id: String,
-    /// References, such as `shoal/whoami:latest`.
-    pub tags: Vec<String>,
-    /// References by digest, such as `shoal/whoami@sha256:…`, by which registries know it. Empty if it came from an
-    /// archive.
-    pub digests: Vec<String>,
-    /// Size of its layers in bytes.
-    pub size: u64,
-    /// Creation time as its configuration states it.
-    pub created: WallTime,
-}
-
-/// What went with the removal of an image. Source: Docker Engine API v1.50, `ImageDeleteResponseItem`.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RemovedImage {
-    /// References that no longer lead to it.
-    pub untagged: Vec<String>,
-    /// Its identifier; `None` if other references keep it.
-    pub deleted: Option<String>,
-}
-
-/// Takes the bytes of a pull that have arrived, and those that it is known to need.
-pub type Arrived = tokio::sync::watch::Sender<(u64, u64)>;
+/// Receives the progress of a pull: the bytes downloaded, and the total as far as it is known.
+pub type PullProgress = tokio::sync::watch::Sender<(u64, u64)>;
 
 /// The stream that a line of output came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -223,7 +241,7 @@ pub struct LogQuery {
     pub tail: Option<usize>,
     /// Earliest time of a line; `None` means no bound.
     pub since: Option<WallTime>,
-    /// True to continue with new lines until the container has ended.
+    /// True to continue with new lines until the container has exited.
     pub follow: bool,
 }
 
@@ -243,7 +261,7 @@ pub struct Processes {
 /// Implementations keep no state that a restart of the daemon would lose: [`Driver::list`] finds existing containers
 /// again. Calls for one task never overlap, except that [`Driver::wait`], [`Driver::health`], [`Driver::execute`],
 /// [`Driver::stats`] and [`Driver::processes`] may run at the same time as any other, and a user may remove a container
-/// that has ended at any time.
+/// that has exited at any time.
 #[async_trait]
 pub trait Driver: Send + Sync + 'static {
     /// Returns the name and version of the engine, such as `docker 20.10.24` or `embedded 0.1.0`.
@@ -253,19 +271,19 @@ pub trait Driver: Send + Sync + 'static {
     /// them.
     fn publishes_host_ports(&self) -> bool;
 
-    /// Returns the addresses of the node's containers if what they answer to any other address returns to this machine.
-    /// Then the ingress can connect to them from their clients' addresses.
-    fn returns_answers(&self) -> Option<Subnet> {
+    /// Returns the containers' subnet if transparent proxying to it works. Then the ingress can connect to containers
+    /// with the client's address as the source.
+    fn transparent_subnet(&self) -> Option<Subnet> {
         None
     }
 
     /// Returns the reason if this machine keeps all containers from starting, as a text for operators.
-    fn obstacle(&self) -> Option<String> {
+    fn host_problem(&self) -> Option<String> {
         None
     }
 
     /// Returns a warning for each container that was set aside because its files are damaged.
-    fn damages(&self) -> Vec<String> {
+    fn damage_warnings(&self) -> Vec<String> {
         Vec::new()
     }
 
@@ -282,15 +300,14 @@ pub trait Driver: Send + Sync + 'static {
 
     /// Pulls an image from its registry, with the user's credentials if there are any. A failed pull leaves nothing
     /// behind. The driver sets the time limit.
-    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &Arrived) -> Result<(), DriverError>;
+    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &PullProgress) -> Result<(), DriverError>;
 
     /// Checks image and settings and creates the container without starting it. Returns the container's identifier. A
     /// repeated call for the same task returns the same container.
     async fn prepare(&self, plan: &ContainerPlan) -> Result<String, DriverError>;
 
-    /// Finds out whether the program of a prepared container exists, without starting it. `volumes` are mounts that the
-    /// container does not have yet, but will. Fails only if the start would fail; a driver that cannot tell says
-    /// nothing.
+    /// Checks that the program of a prepared container exists, without starting it. `volumes` are mounts that the
+    /// container will get later. Fails only if the start would fail, so a driver that cannot tell succeeds.
     async fn find_program(&self, _task: TaskId, _volumes: &[Mount]) -> Result<(), DriverError> {
         Ok(())
     }
@@ -298,7 +315,7 @@ pub trait Driver: Send + Sync + 'static {
     /// Starts a prepared container. If it runs already, returns the running container.
     async fn start(&self, task: TaskId) -> Result<Running, DriverError>;
 
-    /// Waits until a started container has ended. Returns at once if it has ended already.
+    /// Waits until a started container has exited. Returns at once if it has exited already.
     async fn wait(&self, task: TaskId) -> Result<Exit, DriverError>;
 
     /// Returns true if the sources of a container's mounts have to stay while it runs. An engine mounts them again for
@@ -307,8 +324,8 @@ pub trait Driver: Send + Sync + 'static {
         false
     }
 
-    /// Returns true if a started container has surely ended. Says so even while its engine does not answer.
-    fn has_ended(&self, _task: TaskId) -> bool {
+    /// Returns true if a started container is known to have exited. Works even while the engine does not respond.
+    fn has_exited(&self, _task: TaskId) -> bool {
         false
     }
 
@@ -317,14 +334,14 @@ pub trait Driver: Send + Sync + 'static {
     /// daemon is down.
     async fn health(&self, task: TaskId, known: Option<HealthStatus>) -> Result<Option<HealthReport>, DriverError>;
 
-    /// Sends the stop signal, and SIGKILL after the plan's grace period. Returns when the container has ended.
+    /// Sends the stop signal, and SIGKILL after the plan's grace period. Returns when the container has exited.
     async fn stop(&self, task: TaskId) -> Result<(), DriverError>;
 
     /// Kills the container if it runs, and removes it with everything that belongs to it. Succeeds if there is none.
     async fn remove(&self, task: TaskId) -> Result<(), DriverError>;
 
     /// Lists the containers that this node has for its cluster.
-    async fn list(&self) -> Result<Vec<Found>, DriverError>;
+    async fn list(&self) -> Result<Vec<FoundContainer>, DriverError>;
 
     /// Streams the output of a task, oldest line first. Works as long as the container exists. With
     /// [`LogQuery::follow`] the stream continues with new lines.
@@ -336,7 +353,7 @@ pub trait Driver: Send + Sync + 'static {
 
     /// Runs another program in a running container, with no more rights than the container has. Returns as soon as the
     /// program runs. The program continues if the caller drops the result, and ends with its container.
-    async fn execute(&self, task: TaskId, program: &Program) -> Result<Launched, DriverError> {
+    async fn execute(&self, task: TaskId, program: &Program) -> Result<ExecProcess, DriverError> {
         let engine = self.engine();
         let name = program.args.first();
         Err(DriverError::Refused(format!("failed to run {name:?} in the container of {task}: use {engine} directly")))
@@ -377,8 +394,8 @@ pub trait Driver: Send + Sync + 'static {
         None
     }
 
-    /// Returns what keeps standalone containers; `None` if an engine does.
-    fn keeper(self: Arc<Self>) -> Option<Arc<dyn keeper::Keeper>> {
+    /// Returns the manager of standalone containers; `None` if Docker Engine manages them.
+    fn container_manager(self: Arc<Self>) -> Option<Arc<dyn container_manager::ContainerManager>> {
         None
     }
 

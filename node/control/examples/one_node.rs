@@ -17,12 +17,12 @@ fn main() {
     let spec = r#"{"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}}"#.to_owned();
     let write = Write::CreateService { id: ServiceId(7), spec, credentials: None };
     let mut control = Control::new(first_manager(), at(0));
-    control.handle_event(Event::Found(Vec::new()), at(0)); // the driver has no containers yet
+    control.handle_event(Event::ContainersFound(Vec::new()), at(0)); // the driver has no containers yet
     control.handle_event(Event::Request { request: 1, write }, at(0)); // waits until the node may order writes
     for ms in (0..1_000).step_by(100) {
         control.handle_event(Event::Tick, at(ms));
         while let Some(action) = control.poll_action() {
-            println!("{ms:>5} ms  {}", in_short(&action));
+            println!("{ms:>5} ms  {}", summarize(&action));
             // The shells would do what is asked. Here everything succeeds at once.
             let done = match action {
                 Action::Persist { token, .. } => Event::Persisted { token },
@@ -43,8 +43,8 @@ fn at(ms: u64) -> Now {
     Now { time: Time(ms), wall: WallTime(0) }
 }
 
-/// The beginning of an action as it is printed for debugging; of what is stored, the keys.
-fn in_short(action: &Action) -> String {
+/// Returns the truncated debug output of an action, or only the keys of a batch.
+fn summarize(action: &Action) -> String {
     let text = match action {
         Action::Persist { batch, .. } => {
             format!("Persist {:?}", batch.records.iter().map(|record| record.key).collect::<Vec<_>>())
@@ -74,10 +74,10 @@ fn first_manager() -> Boot {
         records,
         leases: Some(leases),
         catalog: None,
-        left_behind: None,
+        lost_changes: None,
         restarted: false,
         voter_timeout: Duration::from_secs(30),
-        mesh_limit: shoal_control::wiring::MESH_LIMIT_DEFAULT,
+        mesh_limit: shoal_control::topology::MESH_LIMIT_DEFAULT,
         status: NodeStatus::default(),
         serves_host_ports: false,
         addresses: BTreeMap::new(),

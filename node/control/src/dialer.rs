@@ -1,11 +1,11 @@
-//! Decides when to dial which member, and keeps what fails from costing much.
+//! Decides when to dial which member, with backoff and a rate limit for failed attempts.
 //!
-//! A member without a link is dialled until there is one, with one attempt at a time. An attempt that reaches the
-//! member is given time, as its handshake may only be slow because one end is short of processor time: beginning again
-//! would take more of that. While the member itself is about to link to this node, this node does not dial. So the more
-//! attempts fail for want of processor time, the fewer are made.
+//! A member without a link is dialled until there is one, with one attempt at a time. An attempt that connects gets a
+//! long timeout: its handshake may only be slow because one end is short of CPU, and starting again would cost more
+//! CPU. This node does not dial while a connection from the member is in its handshake. So an overloaded cluster makes
+//! fewer attempts, not more.
 //!
-//! A member that is *far* is dialled only when something asks for it, once.
+//! An *on-demand* member has no permanent link. It is dialled once for each request.
 //!
 //! Attempts that are refused become rarer, and all failed ones together draw on a [`TokenBucket`]. The caller makes the
 //! connections and reports how each attempt ended. Time is an argument.
@@ -24,46 +24,46 @@ use crate::token_bucket::TokenBucket;
 #[cfg(test)]
 mod tests;
 
-/// Time in which a TCP connection has to come about. Linux sends the first packet again after a second, so each attempt
-/// tries twice, and a member is found within a second after its network is back.
-pub const REACH_MAX: Duration = Duration::from_millis(1500);
+/// Timeout for a TCP connect. Linux retransmits the SYN after a second, so each attempt sends two, and a member is
+/// found within a second after its network is back.
+pub const DIAL_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Time for the handshake on a connection. Machines that share a processor with many others need some seconds.
-pub const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+/// Timeout for the handshake on a connection. Machines with a heavily shared CPU need several seconds.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Shortest time between the beginnings of two attempts. It doubles with each failure.
-const SPACING_MIN: Duration = Duration::from_millis(50);
+/// Initial backoff between the starts of two attempts. It doubles with each failure.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
 
-/// Longest time between the beginnings of two attempts to reach a member, before jitter.
-const SPACING_MAX: Duration = Duration::from_millis(700);
+/// Upper bound on that backoff, before jitter.
+const BACKOFF_MAX: Duration = Duration::from_millis(700);
 
-/// The same for a member that answers but does not admit this node, or is not admitted.
-const REFUSED_SPACING_MAX: Duration = Duration::from_secs(5);
+/// Upper bound on the backoff if the member answers but one end does not admit the other.
+const REFUSED_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// Upper bound on the random time that is added to each pause, so that nodes that lost each other at the same moment do
-/// not dial at the same moment.
+/// Upper bound on the jitter that is added to each backoff, so that two nodes that lost their link do not dial at the
+/// same moment.
 const JITTER: Duration = Duration::from_millis(300);
 
 /// Head start that the member with the higher identifier gives the other one, which avoids most double connections.
-const POLITENESS: Duration = Duration::from_millis(150);
+const HEAD_START: Duration = Duration::from_millis(150);
 
-/// Upper bound on the attempts under way. Other members wait.
-const UNDER_WAY_MAX: usize = 64;
+/// Upper bound on the attempts in flight. Other members wait.
+const IN_FLIGHT_MAX: usize = 64;
 
 /// Upper bound on the addresses that are tried for one member. The rest of the list is ignored.
 const ADDRESSES_MAX: usize = 8;
 
-/// Failed attempts that are allowed at once, and the time after which one more is. Members wait longer if there are too
-/// many: up to about 32 missing members are dialled as often as a single one.
-const FAILURES: (u32, Duration) = (128, Duration::from_millis(50));
+/// Rate limit for failed attempts: the burst, and the refill interval. It only slows down dialling if more than about
+/// 32 members are missing.
+const FAILURE_RATE_LIMIT: (u32, Duration) = (128, Duration::from_millis(50));
 
 /// How an attempt ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// Both ends admit each other, so that a link follows or exists.
     Admitted,
-    /// The member is about to link to this node, and prefers its own connection.
-    Crossed,
+    /// Both ends dialled at once, and the member prefers its own connection.
+    SimultaneousOpen,
     /// One end does not admit the other, or another node has the address.
     Refused,
     /// There was no connection, or no answer in time.
@@ -76,35 +76,35 @@ pub struct Dialer {
     me: NodeId,
     random: StdRng,
     targets: BTreeMap<NodeId, Target>,
-    far: BTreeSet<NodeId>,
-    allowance: TokenBucket,
+    on_demand: BTreeSet<NodeId>,
+    rate_limit: TokenBucket,
 }
 
 #[derive(Debug)]
 struct Target {
     addresses: Vec<SocketAddr>,
-    /// Number of attempts, by which the addresses take turns.
+    /// Number of attempts so far, which selects the next address round-robin.
     tried: usize,
     failures: u32,
     /// The address that is being dialled, and since when.
     attempt: Option<(SocketAddr, Time)>,
     is_linked: bool,
-    /// True if the member is to be dialled: always, unless it is far.
-    is_sought: bool,
+    /// True if the member should be dialled. False only for an on-demand member that nothing has requested.
+    should_dial: bool,
     due: Time,
 }
 
 impl Target {
     fn is_waiting(&self) -> bool {
-        self.is_sought && !self.is_linked && self.attempt.is_none()
+        self.should_dial && !self.is_linked && self.attempt.is_none()
     }
 
     fn next_address(&self) -> SocketAddr {
         self.addresses[self.tried % self.addresses.len()]
     }
 
-    /// Has an address dialled at once. An attempt at another one goes on, but is not waited for.
-    fn turn_to(&mut self, index: usize, now: Time) {
+    /// Makes the address at `index` due at once. An attempt at another address continues, but is no longer waited for.
+    fn switch_address(&mut self, index: usize, now: Time) {
         (self.tried, self.failures, self.attempt, self.due) = (index, 0, None, now);
     }
 }
@@ -112,12 +112,23 @@ impl Target {
 impl Dialer {
     /// Returns a dialer for the node `me`, without members.
     pub fn new(me: NodeId, seed: u64) -> Self {
-        let allowance = TokenBucket::new(FAILURES.0, FAILURES.1);
-        Self { me, random: StdRng::seed_from_u64(seed), targets: BTreeMap::new(), far: BTreeSet::new(), allowance }
+        let rate_limit = TokenBucket::new(FAILURE_RATE_LIMIT.0, FAILURE_RATE_LIMIT.1);
+        Self {
+            me,
+            random: StdRng::seed_from_u64(seed),
+            targets: BTreeMap::new(),
+            on_demand: BTreeSet::new(),
+            rate_limit,
+        }
     }
 
     /// Replaces the members. If a member without a link has a new address, it is dialled there at once.
-    pub fn set(&mut self, peers: BTreeMap<NodeId, Vec<SocketAddr>>, is_linked: impl Fn(NodeId) -> bool, now: Time) {
+    pub fn set_members(
+        &mut self,
+        peers: BTreeMap<NodeId, Vec<SocketAddr>>,
+        is_linked: impl Fn(NodeId) -> bool,
+        now: Time,
+    ) {
         self.targets.retain(|node, _| peers.contains_key(node));
         for (node, mut addresses) in peers {
             addresses.truncate(ADDRESSES_MAX);
@@ -131,45 +142,46 @@ impl Dialer {
                     let new = addresses.iter().position(|address| !target.addresses.contains(address));
                     target.addresses = addresses;
                     if let Some(index) = new {
-                        target.turn_to(index, now);
+                        target.switch_address(index, now);
                     }
                 }
                 None => {
                     let is_linked = is_linked(node);
-                    let due = now + self.politeness(node);
-                    let is_sought = !self.far.contains(&node);
-                    let target = Target { addresses, tried: 0, failures: 0, attempt: None, is_linked, is_sought, due };
+                    let due = now + self.head_start(node);
+                    let should_dial = !self.on_demand.contains(&node);
+                    let target =
+                        Target { addresses, tried: 0, failures: 0, attempt: None, is_linked, should_dial, due };
                     self.targets.insert(node, target);
                 }
             }
         }
     }
 
-    /// Replaces the members to which no link is kept.
-    pub fn set_far(&mut self, far: BTreeSet<NodeId>) {
-        for node in self.far.symmetric_difference(&far) {
+    /// Replaces the set of members that are dialled on demand only.
+    pub fn set_on_demand(&mut self, on_demand: BTreeSet<NodeId>) {
+        for node in self.on_demand.symmetric_difference(&on_demand) {
             if let Some(target) = self.targets.get_mut(node) {
-                target.is_sought = !far.contains(node);
+                target.should_dial = !on_demand.contains(node);
             }
         }
-        self.far = far;
+        self.on_demand = on_demand;
     }
 
-    /// Returns whether no link is kept to a member.
-    pub fn is_far(&self, node: NodeId) -> bool {
-        self.far.contains(&node)
+    /// Returns whether a member is dialled on demand only.
+    pub fn is_on_demand(&self, node: NodeId) -> bool {
+        self.on_demand.contains(&node)
     }
 
-    /// Returns whether any member is far.
-    pub fn has_far(&self) -> bool {
-        !self.far.is_empty()
+    /// Returns whether any member is dialled on demand only.
+    pub fn has_on_demand(&self) -> bool {
+        !self.on_demand.is_empty()
     }
 
-    /// Has a far member dialled once: at once, or after the pause if the last attempt failed. Returns false if the node
-    /// is not such a member.
-    pub fn ask_for(&mut self, node: NodeId, now: Time) -> bool {
-        let Some(target) = self.targets.get_mut(&node).filter(|_| self.far.contains(&node)) else { return false };
-        if !std::mem::replace(&mut target.is_sought, true) && target.failures == 0 {
+    /// Requests one attempt at an on-demand member: at once, or after the backoff if the last attempt failed. Returns
+    /// false if the node is not such a member.
+    pub fn request_dial(&mut self, node: NodeId, now: Time) -> bool {
+        let Some(target) = self.targets.get_mut(&node).filter(|_| self.on_demand.contains(&node)) else { return false };
+        if !std::mem::replace(&mut target.should_dial, true) && target.failures == 0 {
             target.due = now;
         }
         true
@@ -180,10 +192,10 @@ impl Dialer {
         self.targets.contains_key(&node)
     }
 
-    /// Notes that a node may be at an address. Returns whether that is left to the attempts for a member: it has no
-    /// link, and is dialled there already or from now on.
-    pub fn heard(&mut self, address: SocketAddr, now: Time) -> bool {
-        let mut missing = self.targets.values_mut().filter(|target| target.is_sought && !target.is_linked);
+    /// Handles a discovered address. Returns true if it belongs to a member without a link, in which case the dialer
+    /// takes care of dialling it.
+    pub fn on_discovered(&mut self, address: SocketAddr, now: Time) -> bool {
+        let mut missing = self.targets.values_mut().filter(|target| target.should_dial && !target.is_linked);
         let found = missing.find_map(|target| {
             let index = target.addresses.iter().position(|known| *known == address)?;
             Some((target, index))
@@ -192,61 +204,61 @@ impl Dialer {
         // The address that was dialled last is dialled again soon enough.
         let last = target.tried.checked_sub(1).map(|tried| target.addresses[tried % target.addresses.len()]);
         if last != Some(address) {
-            target.turn_to(index, now);
+            target.switch_address(index, now);
         }
         true
     }
 
-    /// Returns the attempts that are due, those that have waited longest first, and counts them as begun. `is_coming`
-    /// tells whether a connection with a member is about to become a link.
-    pub fn take_due(&mut self, now: Time, is_coming: impl Fn(NodeId) -> bool) -> Vec<(NodeId, SocketAddr)> {
+    /// Returns the attempts that are due, the longest waiting first, and marks them as in flight. `is_connecting`
+    /// returns whether a connection with a member is about to become a link.
+    pub fn take_due(&mut self, now: Time, is_connecting: impl Fn(NodeId) -> bool) -> Vec<(NodeId, SocketAddr)> {
         let is_due = |target: &&Target| target.is_waiting() && target.due <= now;
         let due = self.targets.iter().filter(|(_, target)| is_due(target));
         let mut due: Vec<(Time, NodeId)> = due.map(|(node, target)| (target.due, *node)).collect();
         due.sort_unstable();
-        let mut room = UNDER_WAY_MAX.saturating_sub(self.under_way());
-        let mut begun = Vec::new();
+        let mut free = IN_FLIGHT_MAX.saturating_sub(self.in_flight());
+        let mut started = Vec::new();
         for (_, node) in due {
             let Some(target) = self.targets.get_mut(&node) else { continue };
-            if is_coming(node) {
-                target.due = now + POLITENESS;
+            if is_connecting(node) {
+                target.due = now + HEAD_START;
                 continue;
             }
-            if room == 0 || !self.allowance.take(now) {
+            if free == 0 || !self.rate_limit.take(now) {
                 break;
             }
             let address = target.next_address();
             (target.attempt, target.tried) = (Some((address, now)), target.tried + 1);
-            begun.push((node, address));
-            room -= 1;
+            started.push((node, address));
+            free -= 1;
         }
-        begun
+        started
     }
 
     /// Records how an attempt at an address of a member ended.
-    pub fn ended(&mut self, node: NodeId, address: SocketAddr, outcome: Outcome, now: Time) {
-        if matches!(outcome, Outcome::Admitted | Outcome::Crossed) {
-            self.allowance.refund();
+    pub fn on_attempt_ended(&mut self, node: NodeId, address: SocketAddr, outcome: Outcome, now: Time) {
+        if matches!(outcome, Outcome::Admitted | Outcome::SimultaneousOpen) {
+            self.rate_limit.refund();
         }
         let jitter = self.jitter();
         let Some(target) = self.targets.get_mut(&node) else { return };
         let Some((_, began)) = target.attempt.take_if(|(to, _)| *to == address) else { return };
-        let longest = match outcome {
-            Outcome::Admitted | Outcome::Crossed => {
-                target.due = now + SPACING_MAX + jitter;
+        let backoff_max = match outcome {
+            Outcome::Admitted | Outcome::SimultaneousOpen => {
+                target.due = now + BACKOFF_MAX + jitter;
                 return;
             }
-            Outcome::Refused => REFUSED_SPACING_MAX,
-            Outcome::Failed => SPACING_MAX,
+            Outcome::Refused => REFUSED_BACKOFF_MAX,
+            Outcome::Failed => BACKOFF_MAX,
         };
-        let spacing = backoff::exponential(SPACING_MIN, longest, target.failures);
+        let delay = backoff::exponential(BACKOFF_MIN, backoff_max, target.failures);
         target.failures = target.failures.saturating_add(1);
-        target.is_sought = !self.far.contains(&node);
-        target.due = now.max(began + spacing) + jitter;
+        target.should_dial = !self.on_demand.contains(&node);
+        target.due = now.max(began + delay) + jitter;
     }
 
-    /// Has members that refused this node, or were refused, dialled at once, as certificates have changed.
-    pub fn try_again(&mut self, now: Time) {
+    /// Resets all backoffs, because certificates have changed and refused attempts may now succeed.
+    pub fn reset_backoff(&mut self, now: Time) {
         for target in self.targets.values_mut() {
             (target.failures, target.due) = (0, target.due.min(now));
         }
@@ -255,15 +267,15 @@ impl Dialer {
     /// Records a new link, whichever side dialled.
     pub fn linked(&mut self, node: NodeId) {
         if let Some(target) = self.targets.get_mut(&node) {
-            (target.is_linked, target.is_sought, target.failures) = (true, !self.far.contains(&node), 0);
+            (target.is_linked, target.should_dial, target.failures) = (true, !self.on_demand.contains(&node), 0);
         }
     }
 
     /// Records that the link to a member is gone.
     pub fn unlinked(&mut self, node: NodeId, now: Time) {
-        let pause = self.politeness(node) + self.jitter() / 8;
+        let delay = self.head_start(node) + self.jitter() / 8;
         if let Some(target) = self.targets.get_mut(&node) {
-            (target.is_linked, target.due) = (false, now + pause);
+            (target.is_linked, target.due) = (false, now + delay);
         }
     }
 
@@ -271,15 +283,15 @@ impl Dialer {
     pub fn next_due(&self) -> Option<Time> {
         let waiting = self.targets.values().filter(|target| target.is_waiting());
         let first = waiting.map(|target| target.due).min()?;
-        (self.under_way() < UNDER_WAY_MAX).then(|| first.max(self.allowance.ready_at()))
+        (self.in_flight() < IN_FLIGHT_MAX).then(|| first.max(self.rate_limit.ready_at()))
     }
 
-    fn under_way(&self) -> usize {
+    fn in_flight(&self) -> usize {
         self.targets.values().filter(|target| target.attempt.is_some()).count()
     }
 
-    fn politeness(&self, node: NodeId) -> Duration {
-        if node < self.me { POLITENESS } else { Duration::ZERO }
+    fn head_start(&self, node: NodeId) -> Duration {
+        if node < self.me { HEAD_START } else { Duration::ZERO }
     }
 
     fn jitter(&mut self) -> Duration {

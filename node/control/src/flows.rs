@@ -1,4 +1,4 @@
-//! Tracks UDP flows: which datagrams belong together, when a flow ends, and which flow makes room for a new one.
+//! Connection tracking for UDP: groups datagrams into flows, expires idle flows, and evicts one when the table is full.
 //!
 //! UDP has no connections, so a flow consists of all datagrams between one client and one published port until both
 //! sides are silent. One [`Flows`] serves a node. The caller chooses the backend, and [`Flows`] keeps the caller's
@@ -11,15 +11,15 @@ use std::time::Duration;
 
 use shoal_protocol::{TaskId, Time};
 
-use crate::balance::Balancer;
-use crate::connections::{CLIENT_SHARE, network};
+use crate::connections::{CLIENT_SHARE, client_key};
+use crate::load_balancer::Balancer;
 use crate::quota::{Limits, Quota};
 use crate::routes::Route;
 
-/// Upper bound on the flows of a node. At this limit a new flow replaces one of a client that has more than 1/8 of
-/// them, the new flow's own client first, or else any. Among these the oldest one without an answer from its backend
-/// goes first, or else the oldest one. Flows with forged client addresses, which no backend answers, thus only replace
-/// each other. The limit is lower than the number of streams on a link to another node, which leaves some for TCP
+/// Upper bound on the flows of a node. At this limit a new flow evicts one of a client that has more than 1/8 of them,
+/// its own client first, or else of any client. Among these, the oldest flow without an answer from its backend is
+/// evicted, or else the oldest one. So flows with forged client addresses, which no backend answers, only evict each
+/// other. The limit is lower than the number of streams on a link to another node, which leaves some for TCP
 /// connections.
 pub const FLOWS_MAX: usize = 1024;
 
@@ -51,10 +51,9 @@ pub struct FlowId(u64);
 #[derive(Debug)]
 pub struct Flows<T> {
     flows: BTreeMap<FlowKey, Flow<T>>,
-    /// Flows in the order in which they make room: those without an answer first, then by the time of their last
-    /// datagram.
+    /// Flows in eviction order: those without an answer first, then by the time of their last datagram.
     order: BTreeSet<(bool, Time, FlowKey)>,
-    of_client: Quota<IpAddr>,
+    client_quota: Quota<IpAddr>,
     max: usize,
     next: u64,
 }
@@ -74,7 +73,7 @@ pub enum Answer {
     /// The first answer of the flow.
     First,
     /// A later answer of the flow.
-    Further,
+    Subsequent,
     /// The flow has ended, so the answer should be dropped.
     Late,
 }
@@ -84,16 +83,16 @@ pub enum Answer {
 ///
 /// Flows stay on suspect nodes. Moving a flow breaks stateful protocols, and a suspect node is soon either alive again
 /// or found dead.
-pub fn stays(task: TaskId, route: &Route, balancer: &Balancer, now: Time) -> bool {
-    route.backends.contains_key(&task) && !balancer.is_resting(task, now)
+pub fn keeps_backend(task: TaskId, route: &Route, balancer: &Balancer, now: Time) -> bool {
+    route.backends.contains_key(&task) && !balancer.is_ejected(task, now)
 }
 
 impl<T> Flows<T> {
     /// Returns a table for at most `max` flows; 0 counts as 1.
     pub fn new(max: usize) -> Self {
         let max = max.max(1);
-        let of_client = Quota::new(Limits::new(max, (max / CLIENT_SHARE).max(1)));
-        Self { flows: BTreeMap::new(), order: BTreeSet::new(), of_client, max, next: 0 }
+        let client_quota = Quota::new(Limits::new(max, (max / CLIENT_SHARE).max(1)));
+        Self { flows: BTreeMap::new(), order: BTreeSet::new(), client_quota, max, next: 0 }
     }
 
     /// Returns the number of flows.
@@ -111,7 +110,7 @@ impl<T> Flows<T> {
     pub fn sent(&mut self, key: &FlowKey, stays: impl FnOnce(TaskId) -> bool, now: Time) -> Option<(FlowId, &T)> {
         let task = self.flows.get(key)?.task;
         if !stays(task) {
-            self.take(key);
+            self.remove(key);
             return None;
         }
         let flow = self.flows.get_mut(key)?;
@@ -124,12 +123,12 @@ impl<T> Flows<T> {
     pub fn begin(&mut self, key: FlowKey, task: TaskId, now: Time, upstream: impl FnOnce(FlowId) -> T) -> Ended<T> {
         let id = FlowId(self.next);
         self.next += 1;
-        let before = self.take(&key);
+        let before = self.remove(&key);
         let evicted = match self.flows.len() < self.max {
             true => None,
-            false => self.dispensable(network(key.client.ip())).and_then(|flow| self.take(&flow)),
+            false => self.eviction_candidate(client_key(key.client.ip())).and_then(|flow| self.remove(&flow)),
         };
-        self.of_client.count(&network(key.client.ip()), 1);
+        self.client_quota.force_acquire(&client_key(key.client.ip()), 1);
         self.order.insert((false, now, key));
         self.flows.insert(key, Flow { id, task, used: now, answered: false, upstream: upstream(id) });
         Ended { before, evicted }
@@ -138,7 +137,7 @@ impl<T> Flows<T> {
     /// Processes a datagram from a flow's backend.
     pub fn answered(&mut self, key: &FlowKey, id: FlowId, now: Time) -> Answer {
         let Some(flow) = self.flows.get_mut(key).filter(|flow| flow.id == id) else { return Answer::Late };
-        let answer = if flow.answered { Answer::Further } else { Answer::First };
+        let answer = if flow.answered { Answer::Subsequent } else { Answer::First };
         touch(&mut self.order, key, flow, now, true);
         answer
     }
@@ -146,35 +145,39 @@ impl<T> Flows<T> {
     /// Ends a flow and returns its handle; `None` if it has already ended.
     pub fn end(&mut self, key: &FlowKey, id: FlowId) -> Option<T> {
         self.flows.get(key).filter(|flow| flow.id == id)?;
-        self.take(key)
+        self.remove(key)
     }
 
     /// Ends all flows of a port, because the port was closed.
     pub fn end_port(&mut self, port: u16) -> Vec<T> {
         let keys: Vec<FlowKey> = self.flows.keys().filter(|key| key.port == port).copied().collect();
-        keys.iter().filter_map(|key| self.take(key)).collect()
+        keys.iter().filter_map(|key| self.remove(key)).collect()
     }
 
     /// Ends the flows that have been silent for too long.
     pub fn expire(&mut self, now: Time) -> Vec<T> {
-        let silent = |flow: &Flow<T>| {
+        let is_idle = |flow: &Flow<T>| {
             let idle_max = if flow.answered { ANSWERED_IDLE_MAX } else { UNANSWERED_IDLE_MAX };
             flow.used + idle_max <= now
         };
-        let keys: Vec<FlowKey> = self.flows.iter().filter(|(_, flow)| silent(flow)).map(|(key, _)| *key).collect();
-        keys.iter().filter_map(|key| self.take(key)).collect()
+        let keys: Vec<FlowKey> = self.flows.iter().filter(|(_, flow)| is_idle(flow)).map(|(key, _)| *key).collect();
+        keys.iter().filter_map(|key| self.remove(key)).collect()
     }
 
-    /// Returns the flow that makes room for a new one of a client.
-    fn dispensable(&self, client: IpAddr) -> Option<FlowKey> {
-        let greedy = if self.of_client.exceeds(&client, 1) { Some(client) } else { self.of_client.greedy().copied() };
+    /// Returns the flow to evict for a new flow of a client.
+    fn eviction_candidate(&self, client: IpAddr) -> Option<FlowKey> {
+        let over_share = if self.client_quota.exceeds(&client, 1) {
+            Some(client)
+        } else {
+            self.client_quota.source_over_share().copied()
+        };
         let mut keys = self.order.iter().map(|(.., key)| *key);
-        keys.find(|key| greedy.is_none_or(|greedy| network(key.client.ip()) == greedy))
+        keys.find(|key| over_share.is_none_or(|over_share| client_key(key.client.ip()) == over_share))
     }
 
-    fn take(&mut self, key: &FlowKey) -> Option<T> {
+    fn remove(&mut self, key: &FlowKey) -> Option<T> {
         let flow = self.flows.remove(key)?;
-        self.of_client.give_back(&network(key.client.ip()), 1);
+        self.client_quota.release(&client_key(key.client.ip()), 1);
         self.order.remove(&(flow.answered, flow.used, *key));
         Some(flow.upstream)
     }
@@ -185,7 +188,7 @@ impl<T> Flows<T> {
 pub struct Ended<T> {
     /// Handle of the client's previous flow.
     pub before: Option<T>,
-    /// Handle of the flow that made room.
+    /// Handle of the evicted flow.
     pub evicted: Option<T>,
 }
 
@@ -232,7 +235,7 @@ mod tests {
             let (id, _) = begin(&mut flows, 1, at(0));
             if let Some(seconds) = answered {
                 assert_eq!(flows.answered(&key(1), id, at(seconds)), Answer::First, "{name}");
-                assert_eq!(flows.answered(&key(1), id, at(seconds)), Answer::Further, "{name}");
+                assert_eq!(flows.answered(&key(1), id, at(seconds)), Answer::Subsequent, "{name}");
             }
             if let Some(seconds) = sent {
                 assert_eq!(flows.sent(&key(1), |_| true, at(seconds)), Some((id, &1)), "{name}");
@@ -244,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_without_an_answer_makes_room_first() {
+    fn the_oldest_unanswered_flow_is_evicted_first() {
         let mut flows = Flows::new(3);
         let (served, _) = begin(&mut flows, 1, at(0));
         begin(&mut flows, 2, at(1));
@@ -261,9 +264,9 @@ mod tests {
     }
 
     #[test]
-    fn a_client_with_all_flows_makes_room_for_others() {
+    fn a_client_with_all_flows_is_evicted_for_others() {
         let mut flows = Flows::new(16);
-        let greedy = IpAddr::from([10, 0, 0, 1]);
+        let over_share = IpAddr::from([10, 0, 0, 1]);
         let other = IpAddr::from([10, 0, 0, 2]);
         let mut begin = |client: IpAddr, port: u16, now: Time| {
             let key = FlowKey { client: SocketAddr::new(client, port), ..key(0) };
@@ -276,11 +279,11 @@ mod tests {
             ended.evicted
         };
         for port in 0..16 {
-            assert_eq!(begin(greedy, port, at(9)), None);
+            assert_eq!(begin(over_share, port, at(9)), None);
         }
-        assert_eq!([begin(other, 1, at(1)), begin(other, 2, at(1))], [Some(greedy); 2]);
+        assert_eq!([begin(other, 1, at(1)), begin(other, 2, at(1))], [Some(over_share); 2]);
         for port in 20..90 {
-            assert_eq!(begin(greedy, port, at(10)), Some(greedy), "the other one's are older, but few");
+            assert_eq!(begin(over_share, port, at(10)), Some(over_share), "the other one's are older, but few");
         }
     }
 
@@ -296,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_takes_its_flows_along() {
+    fn closing_a_port_ends_its_flows() {
         let mut flows = Flows::new(8);
         begin(&mut flows, 1, at(0));
         flows.begin(FlowKey { port: 54, ..key(1) }, TaskId(1), at(0), |_| 9);
@@ -305,23 +308,23 @@ mod tests {
     }
 
     #[test]
-    fn a_flow_leaves_a_backend_that_failed_or_went() {
+    fn a_flow_leaves_a_failed_or_removed_backend() {
         let name = "dns.1".into();
         let backend = Backend { name, node: NodeId(1), address: [10, 0, 0, 9].into(), port: 53, suspect: true };
         let route = Route {
             service: ServiceId(1),
             settings: Default::default(),
             backends: BTreeMap::from([(TaskId(1), backend)]),
-            is_awaited: false,
+            expects_backends: false,
         };
         let mut balancer = Balancer::default();
-        assert!(stays(TaskId(1), &route, &balancer, at(0)), "suspicion alone moves nothing");
-        assert!(!stays(TaskId(2), &route, &balancer, at(0)));
+        assert!(keeps_backend(TaskId(1), &route, &balancer, at(0)), "suspicion alone moves nothing");
+        assert!(!keeps_backend(TaskId(2), &route, &balancer, at(0)));
         balancer.failed(TaskId(1), at(0));
-        assert!(!stays(TaskId(1), &route, &balancer, at(0)));
+        assert!(!keeps_backend(TaskId(1), &route, &balancer, at(0)));
         let mut flows = Flows::new(8);
         begin(&mut flows, 1, at(0));
-        assert_eq!(flows.sent(&key(1), |task| stays(task, &route, &balancer, at(0)), at(0)), None);
+        assert_eq!(flows.sent(&key(1), |task| keeps_backend(task, &route, &balancer, at(0)), at(0)), None);
         assert!(flows.is_empty());
     }
 
@@ -343,7 +346,7 @@ mod tests {
                     _ => { now = now + Duration::from_secs(seconds); flows.expire(now); }
                 }
                 prop_assert!(flows.len() <= max);
-                prop_assert_eq!(flows.len(), flows.of_client.total());
+                prop_assert_eq!(flows.len(), flows.client_quota.total());
                 let listed: BTreeSet<_> =
                     flows.flows.iter().map(|(key, flow)| (flow.answered, flow.used, *key)).collect();
                 prop_assert_eq!(&listed, &flows.order);

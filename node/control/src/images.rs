@@ -1,14 +1,15 @@
-//! Decides which images of a node go, because nothing has needed them for long, or because the disk is short of room.
+//! Image garbage collection: decides which images a node removes, because they have been unused for long or because
+//! disk space is low.
 //!
-//! Images are needed by containers, and by the versions of services that may start on this node: the present one and
-//! the one that a rollback returns to. What a user brought stays until a task has needed it. What no registry delivered
-//! stays in any case, as it may exist nowhere else, unless the rules say otherwise.
+//! An image is in use if a container has it, or a version of a service that may start on this node: the current one, or
+//! the one that a rollback restores. An image that a user added is kept until a task has used it. Images that did not
+//! come from a registry may exist nowhere else, so they are kept unless the policy allows their removal.
 //!
-//! This does not know which images share layers. So it names one image at a time, and is asked again with the room that
-//! this has made.
+//! This module does not know which images share layers. So it picks one image at a time, and the caller asks again with
+//! the new free space.
 //!
-//! The daemon asks every 30 s, and when a task's pull leaves little room; all unneeded images go if the new one does
-//! not fit otherwise. None goes while the node has no quorum, or cannot read a service.
+//! The daemon collects every 30 s, and when a task's pull leaves little space. If a new image does not fit, all unused
+//! ones are removed. Nothing is removed while the node has no quorum or cannot read a service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,48 +20,47 @@ use shoal_protocol::spec::ServiceSpec;
 
 use crate::store::Store;
 
-pub mod sources;
+pub mod peers;
 
-/// The rules by which images go.
+/// The policy for image garbage collection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Rules {
-    /// Time for which an image is kept that nothing needs; `None` means for ever.
-    pub kept: Option<Duration>,
-    /// Part of the disk in per cent that is to be free. While less is, images that nothing needs go at once. 0 means
-    /// that the room does not matter.
+pub struct GcPolicy {
+    /// Time for which an unused image is kept; `None` means for ever.
+    pub retention: Option<Duration>,
+    /// Percentage of the disk to keep free. Below it, unused images are removed at once. 0 disables this rule.
     pub free_percent: u64,
-    /// True if images go, too, that no registry has delivered.
-    pub takes_loaded: bool,
+    /// True if images that did not come from a registry may be removed, too.
+    pub removes_loaded: bool,
 }
 
 /// How an image is used. All fields are zero for images that earlier versions stored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Usage {
-    /// True if a registry has delivered the image, and not an archive.
+    /// True if the image was pulled from a registry, false if it was loaded from an archive.
     pub is_pulled: bool,
     /// True once a task has needed the image.
     pub was_needed: bool,
-    /// Time since which nothing needs the image; `None` while something does, or if that is not known yet.
+    /// Time since which the image is unused; `None` while it is in use, or if that is not known yet.
     pub idle_since: Option<WallTime>,
 }
 
-/// The room on the disk of the images, in bytes.
+/// The space on the disk that holds the images, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Room {
-    /// What is free.
+pub struct DiskSpace {
+    /// Free space.
     pub free: u64,
     /// The size of the disk.
     pub total: u64,
 }
 
-/// Why an image goes.
+/// The reason to remove an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
-    /// Nothing has needed it for this time.
+    /// It has been unused for this time.
     Unused(Duration),
-    /// Only this part of the disk is free, in per cent.
-    Room(u64),
+    /// Only this percentage of the disk is free.
+    LowSpace(u64),
 }
 
 /// The images of all services, as they are in the replicated state.
@@ -71,25 +71,25 @@ pub struct ServiceImages {
     previous: Vec<String>,
 }
 
-impl Rules {
-    /// Returns whether all images stay whatever happens.
-    pub fn keep_all(&self) -> bool {
-        self.kept.is_none() && self.free_percent == 0
+impl GcPolicy {
+    /// Returns whether the policy never removes an image.
+    pub fn is_disabled(&self) -> bool {
+        self.retention.is_none() && self.free_percent == 0
     }
 
-    /// Returns whether images go for lack of room.
-    pub fn is_short(&self, room: Room) -> bool {
-        room.free_percent() < self.free_percent
+    /// Returns whether free space is below the threshold.
+    pub fn is_low_on_space(&self, space: DiskSpace) -> bool {
+        space.free_percent() < self.free_percent
     }
 
-    /// Returns the rules for a disk that an image did not fit on. Its size is not known before it is unpacked, so all
-    /// go that may, unless the room does not matter.
+    /// Returns the policy to use after an image did not fit on the disk. Its size is not known before it is unpacked,
+    /// so all removable images are removed, unless the rule for free space is disabled.
     pub fn when_full(self) -> Self {
         Self { free_percent: if self.free_percent == 0 { 0 } else { 100 }, ..self }
     }
 }
 
-impl Room {
+impl DiskSpace {
     fn free_percent(self) -> u64 {
         let percent = u128::from(self.free) * 100 / u128::from(self.total.max(1));
         u64::try_from(percent).unwrap_or(u64::MAX)
@@ -97,8 +97,8 @@ impl Room {
 }
 
 impl ServiceImages {
-    /// Copies what [`ServiceImages::references`] needs. `None` if a service cannot be read, whose images are not known
-    /// then.
+    /// Copies what [`ServiceImages::references`] needs. Returns `None` if a service cannot be read, since its images
+    /// are then unknown.
     pub fn from_store(store: &Store) -> Option<Self> {
         if store.unreadable_services().next().is_some() {
             return None;
@@ -137,23 +137,22 @@ pub fn mark_needed(images: &mut BTreeMap<String, Usage>, needed: &BTreeSet<Strin
     }
 }
 
-/// Returns the image that goes next, if any does: of those that nothing needs, the one that was needed last the longest
-/// ago.
-pub fn superfluous(
+/// Returns the next image to remove, if any: the least recently used one.
+pub fn next_to_remove(
     images: &BTreeMap<String, Usage>,
-    room: Room,
-    rules: &Rules,
+    space: DiskSpace,
+    policy: &GcPolicy,
     now: WallTime,
 ) -> Option<(String, Reason)> {
-    let may_go = |usage: &Usage| usage.was_needed && (usage.is_pulled || rules.takes_loaded);
-    let idle = images.iter().filter(|(_, usage)| may_go(usage));
+    let is_removable = |usage: &Usage| usage.was_needed && (usage.is_pulled || policy.removes_loaded);
+    let idle = images.iter().filter(|(_, usage)| is_removable(usage));
     let (since, id) = idle.filter_map(|(id, usage)| Some((usage.idle_since?, id))).min()?;
     let unused = now.since(since);
-    let free = room.free_percent();
-    if rules.kept.is_some_and(|kept| unused >= kept) {
+    let free = space.free_percent();
+    if policy.retention.is_some_and(|kept| unused >= kept) {
         Some((id.clone(), Reason::Unused(unused)))
-    } else if rules.is_short(room) {
-        Some((id.clone(), Reason::Room(free)))
+    } else if policy.is_low_on_space(space) {
+        Some((id.clone(), Reason::LowSpace(free)))
     } else {
         None
     }
@@ -164,30 +163,30 @@ mod tests {
     use super::*;
 
     const HOUR: Duration = Duration::from_secs(3600);
-    const RULES: Rules = Rules { kept: Some(HOUR), free_percent: 10, takes_loaded: false };
-    const MUCH: Room = Room { free: 50, total: 100 };
-    const LITTLE: Room = Room { free: 19, total: 200 };
+    const RULES: GcPolicy = GcPolicy { retention: Some(HOUR), free_percent: 10, removes_loaded: false };
+    const MUCH: DiskSpace = DiskSpace { free: 50, total: 100 };
+    const LITTLE: DiskSpace = DiskSpace { free: 19, total: 200 };
 
     fn at(hours: u64) -> WallTime {
         WallTime(hours * HOUR.as_nanos() as u64)
     }
 
-    /// An image that a task has needed, up to an hour.
+    /// Returns a pulled image that a task used until the given hour.
     fn pulled(hours: u64) -> Usage {
         Usage { is_pulled: true, was_needed: true, idle_since: Some(at(hours)) }
     }
 
     #[test]
-    fn images_go_one_after_the_other_when_nothing_needs_them() {
+    fn unused_images_are_removed_one_at_a_time() {
         let needed = Usage { idle_since: None, ..pulled(0) };
         let by_hand = Usage { was_needed: false, ..pulled(0) };
         let loaded = Usage { is_pulled: false, ..pulled(0) };
         let long = Reason::Unused(HOUR * 9);
-        let short = Reason::Room(9);
-        let all = Rules { takes_loaded: true, ..RULES };
-        let for_ever = Rules { kept: None, ..RULES };
-        let off = Rules { kept: None, free_percent: 0, takes_loaded: true };
-        for (name, images, room, rules, want) in [
+        let short = Reason::LowSpace(9);
+        let all = GcPolicy { removes_loaded: true, ..RULES };
+        let for_ever = GcPolicy { retention: None, ..RULES };
+        let off = GcPolicy { retention: None, free_percent: 0, removes_loaded: true };
+        for (name, images, space, policy, want) in [
             ("nothing is there", vec![], LITTLE, RULES, None),
             ("needed", vec![needed.clone()], LITTLE, RULES, None),
             ("unused for long", vec![needed, pulled(1)], MUCH, RULES, Some((1, long))),
@@ -204,12 +203,12 @@ mod tests {
         ] {
             let images = images.into_iter().enumerate().map(|(number, usage)| (number.to_string(), usage)).collect();
             let want = want.map(|(number, reason): (u32, _)| (number.to_string(), reason));
-            assert_eq!(superfluous(&images, room, &rules, at(10)), want, "{name}");
+            assert_eq!(next_to_remove(&images, space, &policy, at(10)), want, "{name}");
         }
     }
 
     #[test]
-    fn the_time_without_use_begins_with_the_last_one() {
+    fn idle_time_counts_from_the_last_use() {
         let mut images = BTreeMap::from([("a".to_owned(), Usage { is_pulled: true, ..Usage::default() })]);
         let used = BTreeSet::from(["a".to_owned()]);
         let unused = BTreeSet::new();

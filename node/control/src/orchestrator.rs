@@ -2,8 +2,8 @@
 //! plans the slots to write.
 //!
 //! The planner is level-triggered: it recomputes everything from the snapshot, and a plan that was applied leaves
-//! nothing to do. A new holder starts with an empty [`Memory`], so delays count from its own observations and it never
-//! restarts many tasks at once. Differences from Swarm:
+//! nothing to do. A new holder starts with an empty [`Observations`], so delays count from its own observations and it
+//! never restarts many tasks at once. Differences from Swarm:
 //!
 //! - Tasks of a failed or drained node are replaced at once, without the restart delay.
 //! - A task whose node failed stays wanted until its replacement has a node, so it is adopted if its node returns
@@ -23,19 +23,17 @@ use shoal_protocol::{NodeId, Now, ServiceId, TaskId, TaskState, Time, WallTime};
 use crate::allocator;
 use crate::scheduler::{Cluster, Request};
 
-mod effective;
-mod global;
-mod memory;
+mod observations;
 mod reconcile;
-mod replicas;
-mod sharers;
 mod slot;
+mod task_state;
 mod usage;
+mod volume_sharers;
 
-pub use effective::{TaskView, effective, is_complete, occupies};
-pub use memory::Memory;
-pub use sharers::Sharers;
+pub use observations::Observations;
+pub use task_state::{TaskView, effective, is_complete, occupies};
 pub use usage::occupy;
+pub use volume_sharers::VolumeSharers;
 
 use reconcile::Reconciler;
 
@@ -45,9 +43,9 @@ pub const SLOTS_CREATED_MAX: usize = 5_000;
 /// The desired state of a service, parsed from its object.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Desired {
-    /// Index of the service's last change; one from before the update while that is paused.
+    /// Index of the service's last change. While an update is paused, an index from before that update.
     pub index: u64,
-    /// Index of the change that began the last update. Later ones left the tasks' spec alone.
+    /// Index of the change that started the last update. Later changes did not affect the tasks.
     pub update: u64,
     /// Time of the service's last change.
     pub updated: WallTime,
@@ -55,7 +53,7 @@ pub struct Desired {
     pub spec: ServiceSpec,
     /// True if the spec is the service's previous one, restored by a rollback.
     pub rolled_back: bool,
-    /// True if the last update has no progress yet, and the spec before it had other tasks.
+    /// True if the last update changed the tasks and has no progress record yet.
     pub has_new_tasks: bool,
     /// JSON of the task template.
     pub template: String,
@@ -64,10 +62,9 @@ pub struct Desired {
 }
 
 impl Desired {
-    /// Parses the object of a service. While its update is paused, what is desired is the version from before the
-    /// update: new tasks are of that version, and those of the other one stay as long as they run. `progress` is that
-    /// of the last update.
-    pub fn now(object: &ServiceObject, progress: Option<&Progress>) -> Result<Self, SpecError> {
+    /// Parses the object of a service; `progress` is that of its last update. While the update is paused, the version
+    /// from before it is desired: new tasks get that version, and tasks of the newer one are kept as long as they run.
+    pub fn parse(object: &ServiceObject, progress: Option<&Progress>) -> Result<Self, SpecError> {
         let mut spec = ServiceSpec::read(&object.spec)?;
         let mut index = object.index;
         let mut ports = object.ports.clone();
@@ -116,7 +113,7 @@ impl Desired {
             ports.sort();
             ports
         };
-        let same_template = task.template.is(&self.template)
+        let same_template = task.template.matches(&self.template)
             || template_of(task).is_some_and(|template| template == self.spec.task_template);
         same_template && sorted(&task.ports) == sorted(&self.ports)
     }
@@ -141,12 +138,12 @@ pub struct Input<'a> {
     pub progress: Option<&'a Progress>,
     /// Number of past tasks that a slot keeps as history.
     pub history: u64,
-    /// True if all nodes know tasks that are only prepared. Running tasks then go on until their successor is ready.
+    /// True if all nodes support the desired state `ready`. A task then keeps running until its successor is ready.
     pub prepares: bool,
-    /// The cluster's rule for tasks with data on a lost node.
+    /// True if tasks with data on a lost node wait for it by default.
     pub waits_for_data: bool,
     /// The other services that mount volumes of this one.
-    pub sharers: &'a Sharers,
+    pub sharers: &'a VolumeSharers,
     /// Current time on both clocks.
     pub now: Now,
 }
@@ -173,11 +170,11 @@ impl Plan {
 pub fn reconcile(
     input: Input<'_>,
     cluster: &mut Cluster,
-    memory: &mut Memory,
+    observations: &mut Observations,
     ids: &mut dyn FnMut() -> TaskId,
 ) -> Plan {
     match input.desired {
-        Some(desired) => Reconciler::new(input, desired, cluster, memory, ids).run(),
+        Some(desired) => Reconciler::new(input, desired, cluster, observations, ids).run(),
         None => remove(input, cluster),
     }
 }
@@ -192,7 +189,7 @@ pub fn desired_tasks(spec: &ServiceSpec, cluster: &Cluster) -> u64 {
             let eligible = cluster
                 .nodes
                 .iter()
-                .filter(|(id, node)| !node.failed && !global::is_drained(node) && request.is_wanted_on(**id, node));
+                .filter(|(id, node)| !node.failed && !node.is_drained() && request.matches_node(**id, node));
             eligible.count() as u64
         }
     }
@@ -214,7 +211,7 @@ fn remove(input: Input<'_>, cluster: &Cluster) -> Plan {
 }
 
 /// Returns the state that a task's node reports, if any.
-fn reported(task: &SlotTask, input: &Input<'_>) -> Option<TaskState> {
+fn reported_state(task: &SlotTask, input: &Input<'_>) -> Option<TaskState> {
     Some((input.report)(task.node?, task.id)?.state)
 }
 
@@ -231,7 +228,7 @@ fn runs_nowhere(task: &SlotTask, input: &Input<'_>, cluster: &Cluster) -> bool {
 
 /// Returns whether a task is known to have ended.
 fn has_ended(task: &SlotTask, input: &Input<'_>) -> bool {
-    [reported(task, input), task.last_seen].into_iter().flatten().any(TaskState::is_terminal)
+    [reported_state(task, input), task.last_seen].into_iter().flatten().any(TaskState::is_terminal)
 }
 
 fn names_in_use(slots: &BTreeMap<SlotName, Slot>) -> BTreeSet<SlotName> {

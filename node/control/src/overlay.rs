@@ -1,7 +1,7 @@
-//! Plans what one node has to set up for the cluster's networks: where packets of its containers go, and which names
-//! they can resolve.
+//! The overlay network plan of one node: the routes for its containers' packets, and the DNS names that they can
+//! resolve.
 //!
-//! [`assigned`] assigns addresses to containers, and [`plan`] derives everything else from the replicated state. The
+//! [`addresses`] assigns addresses to containers, and [`plan`] derives everything else from the replicated state. The
 //! daemon compares a [`Plan`] with what is set up, and changes what differs.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,11 +14,11 @@ use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, ObjectId, TaskId};
 
 /// Prefix of the name that resolves to all tasks of a service, instead of its virtual address. Source: Docker.
-const TASKS: &str = "tasks.";
+const TASKS_PREFIX: &str = "tasks.";
 
-pub mod assigned;
+pub mod addresses;
 pub mod plan;
-pub mod resting;
+pub mod quarantine;
 pub mod standalone;
 
 /// Default limit for the size of a packet, in bytes: what fits into a packet of 1500 bytes between nodes after
@@ -53,18 +53,18 @@ pub struct Plan {
     /// Networks that containers of this node are attached to.
     pub networks: BTreeMap<ObjectId, PlannedNetwork>,
     /// Address blocks in those networks that belong to other nodes. No two blocks overlap.
-    pub away: BTreeMap<Share, NodeId>,
+    pub remote_shares: BTreeMap<Share, NodeId>,
     /// Addresses of tasks that have ended or were lost with their nodes, and that no container has taken since.
     /// Connections to them are reset.
     pub gone: BTreeSet<Ipv4Addr>,
     /// DNS servers for names that no network knows, for containers that do not use those of the machine. With an empty
     /// list such names are not looked up, since the container reaches nothing outside its networks.
     pub servers: BTreeMap<TaskId, Vec<String>>,
-    /// The stacks of tasks on this node that belong to one.
+    /// The stack of each local task that belongs to one.
     pub stacks: BTreeMap<TaskId, String>,
-    /// True while this node can still go back to version 0.1. Its DNS server needs port 53 of each container, and its
-    /// router leads nobody out of the networks.
-    pub goes_back: bool,
+    /// True while this node can still be downgraded to version 0.1. The DNS server of that version needs port 53 of
+    /// each container, and its router provides no egress.
+    pub may_downgrade: bool,
 }
 
 /// A network that containers of this node are attached to.
@@ -84,12 +84,12 @@ pub struct PlannedNetwork {
     /// Upper bound on the size of a packet in bytes.
     pub mtu: u16,
     /// Containers of this node in the network, by address.
-    pub here: BTreeMap<Ipv4Addr, TaskId>,
+    pub local_containers: BTreeMap<Ipv4Addr, TaskId>,
     /// Virtual addresses of services with the addresses of the tasks behind them; empty if no task is healthy.
     pub services: BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
     /// Names in lower case with the addresses that they resolve to: one virtual address, or those of tasks.
     pub names: BTreeMap<String, BTreeSet<Ipv4Addr>>,
-    /// Host names of containers in lower case with their addresses. They count only where no service has the name.
+    /// Host names of containers in lower case with their addresses. A service of the same name takes precedence.
     pub hosts: BTreeMap<String, BTreeSet<Ipv4Addr>>,
     /// Names of tasks by their addresses.
     pub tasks: BTreeMap<Ipv4Addr, String>,
@@ -129,7 +129,7 @@ impl PlannedNetwork {
             gateway,
             ipv6: None,
             mtu: MTU_DEFAULT,
-            here: BTreeMap::new(),
+            local_containers: BTreeMap::new(),
             services: BTreeMap::new(),
             names: BTreeMap::new(),
             hosts: BTreeMap::new(),
@@ -147,14 +147,14 @@ impl PlannedNetwork {
 
 impl Plan {
     /// Returns the IPv6 block of the network that contains an IPv4 address, if it has one.
-    pub fn ipv6_beside(&self, address: Ipv4Addr) -> Option<Ipv6Subnet> {
-        self.networks.values().find(|network| network.subnet.holds(address))?.ipv6
+    pub fn ipv6_subnet_of(&self, address: Ipv4Addr) -> Option<Ipv6Subnet> {
+        self.networks.values().find(|network| network.subnet.contains(address))?.ipv6
     }
 
     /// Returns the IPv4 address from which an IPv6 address is derived. An IPv4 address is returned unchanged.
     pub fn ipv4_of(&self, address: IpAddr) -> Option<Ipv4Addr> {
         let of = |address, network: &PlannedNetwork| {
-            network.ipv6?.ipv4_of(address).filter(|ipv4| network.subnet.holds(*ipv4))
+            network.ipv6?.ipv4_of(address).filter(|ipv4| network.subnet.contains(*ipv4))
         };
         match address {
             IpAddr::V4(address) => Some(address),
@@ -165,28 +165,28 @@ impl Plan {
     /// Returns the node to whose share an address belongs; `None` if this is the local node or the address is unknown.
     pub fn node_of(&self, address: impl Into<IpAddr>) -> Option<NodeId> {
         let address = self.ipv4_of(address.into())?;
-        let (share, node) = self.away.range(..=Share { first: address, prefix: u8::MAX }).next_back()?;
-        share.subnet().holds(address).then_some(*node)
+        let (share, node) = self.remote_shares.range(..=Share { first: address, prefix: u8::MAX }).next_back()?;
+        share.subnet().contains(address).then_some(*node)
     }
 
     /// Returns the local container that has an address.
     pub fn container(&self, address: Ipv4Addr) -> Option<TaskId> {
-        self.networks.values().find_map(|network| network.here.get(&address).copied())
+        self.networks.values().find_map(|network| network.local_containers.get(&address).copied())
     }
 
     /// Returns whether a local container is attached to any network.
-    pub fn has(&self, task: TaskId) -> bool {
+    pub fn is_attached(&self, task: TaskId) -> bool {
         self.networks_of(task).next().is_some()
     }
 
     /// Returns the tasks that local containers can find by name: those of one service, or of all services.
     pub fn neighbours(&self, service: Option<&str>) -> Vec<Neighbour> {
-        let name = service.map(|service| format!("{TASKS}{}", service.to_ascii_lowercase()));
+        let name = service.map(|service| format!("{TASKS_PREFIX}{}", service.to_ascii_lowercase()));
         let mut neighbours = Vec::new();
         for network in self.networks.values() {
             let found = network.names.iter().filter(|(found, _)| match &name {
                 Some(name) => *found == name,
-                None => found.starts_with(TASKS),
+                None => found.starts_with(TASKS_PREFIX),
             });
             // Aliases resolve to the same tasks, so addresses are collected in a set.
             let addresses: BTreeSet<Ipv4Addr> = found.flat_map(|(_, addresses)| addresses).copied().collect();
@@ -204,9 +204,9 @@ impl Plan {
     }
 
     /// Returns the attachments of a local container.
-    pub fn places_of(&self, task: TaskId) -> Vec<Attachment> {
-        let place = |(id, network): (&ObjectId, &PlannedNetwork)| {
-            let (address, _) = network.here.iter().find(|(_, of)| **of == task)?;
+    pub fn attachments_of(&self, task: TaskId) -> Vec<Attachment> {
+        let attachment = |(id, network): (&ObjectId, &PlannedNetwork)| {
+            let (address, _) = network.local_containers.iter().find(|(_, of)| **of == task)?;
             Some(Attachment {
                 network: *id,
                 name: network.name.clone(),
@@ -218,22 +218,22 @@ impl Plan {
                 is_internal: network.is_internal,
             })
         };
-        self.networks.iter().filter_map(place).collect()
+        self.networks.iter().filter_map(attachment).collect()
     }
 
-    fn networks_of(&self, asker: TaskId) -> impl Iterator<Item = &PlannedNetwork> {
-        self.networks.values().filter(move |network| network.here.values().any(|task| *task == asker))
+    fn networks_of(&self, client: TaskId) -> impl Iterator<Item = &PlannedNetwork> {
+        self.networks.values().filter(move |network| network.local_containers.values().any(|task| *task == client))
     }
 
-    /// Resolves a name for a container: in the first of its networks that knows the name or, if it ends with that of a
-    /// network, in this one.
+    /// Resolves a name for a container, in the first of its networks that knows the name. A name that ends with the
+    /// name of a network is resolved in that network.
     ///
     /// The networks of the container's own stack come first, then all others by name, as with Docker. So two copies of
     /// an application that share a proxy's network do not find each other's services.
-    pub fn look_up(&self, asker: TaskId, name: &str) -> Lookup {
+    pub fn resolve(&self, client: TaskId, name: &str) -> Lookup {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
-        let stack = self.stacks.get(&asker);
-        let mut networks: Vec<&PlannedNetwork> = self.networks_of(asker).collect();
+        let stack = self.stacks.get(&client);
+        let mut networks: Vec<&PlannedNetwork> = self.networks_of(client).collect();
         networks.sort_by_key(|network| (stack != Some(&network.stack), &network.name));
         let services = networks.iter().find_map(|network| network.find(&network.names, &name));
         let found = services.or_else(|| networks.iter().find_map(|network| network.find(&network.hosts, &name)));
@@ -242,14 +242,14 @@ impl Plan {
 
     /// Returns the IPv6 addresses derived from `addresses`, without those whose network has no IPv6.
     pub fn to_ipv6(&self, addresses: &[Ipv4Addr]) -> Vec<Ipv6Addr> {
-        addresses.iter().filter_map(|address| Some(self.ipv6_beside(*address)?.ipv6_of(*address))).collect()
+        addresses.iter().filter_map(|address| Some(self.ipv6_subnet_of(*address)?.ipv6_of(*address))).collect()
     }
 
     /// Returns the full name of the task at an address, as seen by a container. Returns `Some(None)` if the address is
     /// in a network of the container but belongs to no task, and `None` if it is in none of its networks.
-    pub fn name_of(&self, asker: TaskId, address: impl Into<IpAddr>) -> Option<Option<String>> {
+    pub fn reverse_lookup(&self, client: TaskId, address: impl Into<IpAddr>) -> Option<Option<String>> {
         let address = self.ipv4_of(address.into())?;
-        let network = self.networks_of(asker).find(|network| network.subnet.holds(address))?;
+        let network = self.networks_of(client).find(|network| network.subnet.contains(address))?;
         Some(network.tasks.get(&address).map(|name| format!("{name}.{}", network.name)))
     }
 }
@@ -267,19 +267,19 @@ mod tests {
     fn plan() -> Plan {
         let names = [("web", vec![254]), ("tasks.web", vec![2, 9]), ("web.1.x", vec![2]), ("gone", vec![])];
         let network = PlannedNetwork {
-            here: BTreeMap::from([(address(2), ASKER)]),
+            local_containers: BTreeMap::from([(address(2), ASKER)]),
             names: names.map(|(name, of)| (name.to_owned(), of.into_iter().map(address).collect())).into(),
             tasks: BTreeMap::from([(address(2), "web.1.x".to_owned())]),
             ..PlannedNetwork::new("Skynet".to_owned(), "10.0.1.0/24".parse().unwrap(), address(1))
         };
         let other = PlannedNetwork { names: BTreeMap::from([("db".to_owned(), BTreeSet::new())]), ..network.clone() };
-        let other = PlannedNetwork { name: "other".to_owned(), here: BTreeMap::new(), ..other };
+        let other = PlannedNetwork { name: "other".to_owned(), local_containers: BTreeMap::new(), ..other };
         let away = [
             (Share { first: address(8), prefix: 30 }, NodeId(1)),
             (Share { first: address(16), prefix: 32 }, NodeId(2)),
         ];
         let networks = BTreeMap::from([(ObjectId(1), network), (ObjectId(2), other)]);
-        Plan { networks, away: away.into(), ..Plan::default() }
+        Plan { networks, remote_shares: away.into(), ..Plan::default() }
     }
 
     /// Returns the same plan, but with IPv6 in the first network.
@@ -294,28 +294,28 @@ mod tests {
     }
 
     #[test]
-    fn a_container_has_a_place_in_each_of_its_networks() {
+    fn a_container_has_an_attachment_in_each_of_its_networks() {
         let plan = with_ipv6();
-        let places = plan.places_of(ASKER);
-        let [place] = &places[..] else { panic!("{places:?}") };
-        assert_eq!((place.network, &*place.name, place.address), (ObjectId(1), "Skynet", address(2)));
-        assert_eq!((place.gateway, place.mtu, place.ipv6.is_some()), (address(1), MTU_DEFAULT, true));
-        assert_eq!(plan.places_of(TaskId(8)), []);
+        let places = plan.attachments_of(ASKER);
+        let [attachment] = &places[..] else { panic!("{places:?}") };
+        assert_eq!((attachment.network, &*attachment.name, attachment.address), (ObjectId(1), "Skynet", address(2)));
+        assert_eq!((attachment.gateway, attachment.mtu, attachment.ipv6.is_some()), (address(1), MTU_DEFAULT, true));
+        assert_eq!(plan.attachments_of(TaskId(8)), []);
     }
 
     #[test]
-    fn addresses_of_ipv6_mean_what_those_of_ipv4_do() {
+    fn ipv6_addresses_resolve_and_route_like_ipv4() {
         let (plan, without) = (with_ipv6(), plan());
         assert_eq!(plan.to_ipv6(&[address(9), Ipv4Addr::new(10, 0, 2, 9)]), [ipv6(9)], "the second is in no network");
         assert_eq!(without.to_ipv6(&[address(9)]), [] as [Ipv6Addr; 0]);
         assert_eq!((plan.node_of(ipv6(8)), without.node_of(ipv6(8))), (Some(NodeId(1)), None));
-        assert_eq!(plan.name_of(ASKER, ipv6(2)), Some(Some("web.1.x.Skynet".to_owned())));
+        assert_eq!(plan.reverse_lookup(ASKER, ipv6(2)), Some(Some("web.1.x.Skynet".to_owned())));
         let elsewhere = Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0x0a00, 0x0202);
-        assert_eq!((plan.ipv4_of(elsewhere.into()), plan.name_of(ASKER, elsewhere)), (None, None));
+        assert_eq!((plan.ipv4_of(elsewhere.into()), plan.reverse_lookup(ASKER, elsewhere)), (None, None));
     }
 
     #[test]
-    fn containers_find_what_is_in_their_networks() {
+    fn containers_resolve_names_of_their_own_networks() {
         let plan = plan();
         for (name, want) in [
             ("web", Some(vec![254])),
@@ -330,24 +330,24 @@ mod tests {
             ("example.org", None),
         ] {
             let want = want.map_or(Lookup::Unknown, |want| Lookup::Addresses(want.into_iter().map(address).collect()));
-            assert_eq!(plan.look_up(ASKER, name), want, "{name}");
+            assert_eq!(plan.resolve(ASKER, name), want, "{name}");
         }
-        assert_eq!(plan.look_up(TaskId(8), "web"), Lookup::Unknown, "it is in no network");
+        assert_eq!(plan.resolve(TaskId(8), "web"), Lookup::Unknown, "it is in no network");
         for (last, want) in [(2, Some(Some("web.1.x.Skynet"))), (3, Some(None))] {
-            assert_eq!(plan.name_of(ASKER, address(last)), want.map(|name| name.map(str::to_owned)), "{last}");
+            assert_eq!(plan.reverse_lookup(ASKER, address(last)), want.map(|name| name.map(str::to_owned)), "{last}");
         }
-        assert_eq!(plan.name_of(ASKER, Ipv4Addr::new(10, 0, 2, 2)), None);
+        assert_eq!(plan.reverse_lookup(ASKER, Ipv4Addr::new(10, 0, 2, 2)), None);
     }
 
     #[test]
-    fn a_name_means_one_thing_in_several_networks() {
+    fn a_name_in_several_networks_resolves_in_only_one() {
         let network = |name: &str, third: u8, stack: &str, names: &[(&str, u8)], hosts: &[(&str, u8)]| {
             let address = |last| Ipv4Addr::new(10, 0, third, last);
             let map = |names: &[(&str, u8)]| {
                 names.iter().map(|(name, last)| ((*name).to_owned(), BTreeSet::from([address(*last)]))).collect()
             };
             PlannedNetwork {
-                here: BTreeMap::from([(address(2), ASKER)]),
+                local_containers: BTreeMap::from([(address(2), ASKER)]),
                 names: map(names),
                 hosts: map(hosts),
                 stack: stack.to_owned(),
@@ -370,12 +370,12 @@ mod tests {
             (&shared, "F00", 2, 9),
         ] {
             let want = Lookup::Addresses(vec![Ipv4Addr::new(10, 0, third, last)]);
-            assert_eq!(plan.look_up(ASKER, name), want, "{name}");
+            assert_eq!(plan.resolve(ASKER, name), want, "{name}");
         }
     }
 
     #[test]
-    fn neighbours_are_the_tasks_that_names_lead_to() {
+    fn neighbours_are_the_tasks_that_names_resolve_to() {
         let plan = plan();
         let found = |service| plan.neighbours(service).into_iter().map(|found| found.address).collect::<Vec<_>>();
         let task = |last| vec![IpAddr::V4(address(last))];

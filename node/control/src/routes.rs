@@ -29,7 +29,7 @@ pub struct Route {
     /// Healthy running tasks behind the port.
     pub backends: BTreeMap<TaskId, Backend>,
     /// True if there will be backends soon, because tasks are starting or being replaced. Clients wait for them.
-    pub is_awaited: bool,
+    pub expects_backends: bool,
 }
 
 /// A task behind a published port.
@@ -55,7 +55,7 @@ pub struct Backend {
 pub fn route_table(store: &Store, health: impl Fn(NodeId) -> Health) -> RouteTable {
     let mut table = RouteTable::new();
     // In the host's network namespace, tasks open their ports themselves.
-    let is_routed = |spec: &ServiceSpec| NodeNetwork::among(spec.networks()) == NodeNetwork::Bridge;
+    let is_routed = |spec: &ServiceSpec| NodeNetwork::from_attachments(spec.networks()) == NodeNetwork::Bridge;
     for (service, object, spec) in store.services().filter(|(_, _, spec)| is_routed(spec)) {
         add_routes(&mut table, service, &spec.name, &object.ports, &spec.labels, store, &health);
     }
@@ -82,11 +82,11 @@ fn add_routes(
         return;
     }
     let settings = PortSettings::from_labels(labels);
-    let on_loss = OnNodeLoss::in_force(labels, false); // the cluster's rule only makes a long wait longer
-    let is_awaited = store.slots(service).any(|(_, slot)| is_awaited(slot, on_loss, store, health));
+    let on_loss = OnNodeLoss::effective(labels, false); // the cluster's rule only makes a long wait longer
+    let is_awaited = store.slots(service).any(|(_, slot)| expects_backend(slot, on_loss, store, health));
     let route = |published: PublishedPort| {
         let settings = settings.get(&published).copied().unwrap_or_default();
-        Route { service, settings, backends: BTreeMap::new(), is_awaited }
+        Route { service, settings, backends: BTreeMap::new(), expects_backends: is_awaited }
     };
     let mut routes: RouteTable = ports.iter().map(|port| (port.published(), route(port.published()))).collect();
     for (number, slot) in store.slots(service) {
@@ -96,7 +96,7 @@ fn add_routes(
             let Some(address) = report.address else { continue };
             for port in &ports {
                 let name = name.clone();
-                let backend = Backend { name, node, address, port: target(task, port), suspect };
+                let backend = Backend { name, node, address, port: target_port(task, port), suspect };
                 if let Some(route) = routes.get_mut(&port.published()) {
                     route.backends.insert(task.id, backend);
                 }
@@ -109,14 +109,14 @@ fn add_routes(
 }
 
 /// Returns whether a slot is about to have a task that serves.
-fn is_awaited(slot: &Slot, on_loss: OnNodeLoss, store: &Store, health: &impl Fn(NodeId) -> Health) -> bool {
+fn expects_backend(slot: &Slot, on_loss: OnNodeLoss, store: &Store, health: &impl Fn(NodeId) -> Health) -> bool {
     let starts = |task: &SlotTask| {
         task.node.is_some_and(|node| {
             let report = store.report(node, task.id);
             match health(node) {
                 // The task is started elsewhere at once, unless its node is waited for: that may take long.
                 Health::Failed | Health::Left => {
-                    on_loss.patience(report.is_some_and(|report| report.keeps_data)) == Some(Duration::ZERO)
+                    on_loss.timeout(report.is_some_and(|report| report.keeps_data)) == Some(Duration::ZERO)
                 }
                 Health::Unknown
                 | Health::Alive
@@ -165,7 +165,7 @@ pub(crate) fn reachable<'a>(
 
 /// Returns the container port behind a published port. During an update, older tasks still listen on the port of their
 /// own version.
-fn target(task: &SlotTask, port: &PortConfig) -> u16 {
+fn target_port(task: &SlotTask, port: &PortConfig) -> u16 {
     let own = task.ports.iter().find(|own| is_routed(own) && own.published() == port.published());
     own.unwrap_or(port).target_port
 }
@@ -181,12 +181,12 @@ mod tests {
     }
 
     #[test]
-    fn one_number_leads_to_another_port_in_each_transport() {
+    fn tcp_and_udp_ports_of_one_number_have_separate_targets() {
         let task = SlotTask { ports: vec![port(Udp, 5353), port(Tcp, 53)], ..SlotTask::default() };
         for (protocol, want) in [(Tcp, 53), (Udp, 5353)] {
-            assert_eq!(target(&task, &port(protocol, 1)), want, "{protocol}");
+            assert_eq!(target_port(&task, &port(protocol, 1)), want, "{protocol}");
         }
-        assert_eq!(target(&SlotTask::default(), &port(Udp, 1)), 1, "a task without the port has the service's");
+        assert_eq!(target_port(&SlotTask::default(), &port(Udp, 1)), 1, "a task without the port has the service's");
     }
 
     #[test]
@@ -201,11 +201,11 @@ mod tests {
             ("it was scaled away", SlotTask { desired: TaskState::Remove, ..placed.clone() }, false),
         ] {
             let slot = Slot { tasks: vec![task] };
-            assert_eq!(is_awaited(&slot, OnNodeLoss::Wait, &Store::new(), &|_| Health::Alive), want, "{name}");
+            assert_eq!(expects_backend(&slot, OnNodeLoss::Wait, &Store::new(), &|_| Health::Alive), want, "{name}");
         }
         let slot = Slot { tasks: vec![placed] };
         for (policy, want) in [(OnNodeLoss::Reschedule(None), true), (OnNodeLoss::Wait, false)] {
-            let is_awaited = is_awaited(&slot, policy, &Store::new(), &|_| Health::Failed);
+            let is_awaited = expects_backend(&slot, policy, &Store::new(), &|_| Health::Failed);
             assert_eq!(is_awaited, want, "another node takes over, or nobody for long: {policy:?}");
         }
     }

@@ -17,13 +17,13 @@ use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{Level, NodeId, ServiceId, Time, WallTime};
 
-mod account;
 mod filter;
+mod generic_resources;
 mod rank;
 mod spread;
 
-pub use account::{GenericUsage, beyond, conflict};
 pub use filter::{Filter, Refusals};
+pub use generic_resources::{GenericUsage, conflict, difference};
 
 use spread::{Branches, Tree};
 
@@ -86,8 +86,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns a node as its record and its status describe it. Without a status it is not ready: nothing is known of
-    /// what it has.
+    /// Builds a node from its spec and its status. Without a status its resources are unknown, so it is not ready.
     pub fn new(spec: &NodeSpec, status: Option<&NodeStatus>) -> Self {
         let node = Self {
             role: spec.role,
@@ -110,6 +109,14 @@ impl Node {
             has_terminals: status.has_engine() || Level::from_version(&status.version) >= Some(Level::TERMINALS),
             volumes: status.volumes.clone(),
             ..node
+        }
+    }
+
+    /// Returns whether the node is drained, so that its tasks have to leave it.
+    pub fn is_drained(&self) -> bool {
+        match self.availability {
+            Availability::Active | Availability::Pause => false,
+            Availability::Drain => true,
         }
     }
 }
@@ -181,31 +188,31 @@ impl Cluster {
         *self.services.entry(service).or_default().entry(node).or_default() += 1;
     }
 
-    /// Counts what a task takes of its node beyond `other`, which is counted there: the two never run together, and
-    /// count as one task.
-    pub fn occupy_beyond(&mut self, node: NodeId, resources: TaskResources<'_>, other: TaskResources<'_>) {
+    /// Counts the resources that a task needs in addition to `other`, which is already counted on the node. The two
+    /// never run together, and count as one task.
+    pub fn occupy_extra(&mut self, node: NodeId, resources: TaskResources<'_>, other: TaskResources<'_>) {
         let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else { return };
         let own = resources.reservations;
         let others = other.reservations;
         usage.nano_cpus = usage.nano_cpus.saturating_add(own.nano_cpus.saturating_sub(others.nano_cpus));
         usage.memory_bytes = usage.memory_bytes.saturating_add(own.memory_bytes.saturating_sub(others.memory_bytes));
-        for port in resources.host_ports_beyond(other) {
+        for port in resources.extra_host_ports(other) {
             *usage.host_ports.entry(port).or_default() += 1;
         }
-        usage.generic.add(&beyond(resources.generic, other.generic));
+        usage.generic.add(&difference(resources.generic, other.generic));
     }
 
-    /// Removes a task from a node's account, except for what `other` has as well. That one stays.
-    pub fn vacate_beyond(&mut self, node: NodeId, resources: TaskResources<'_>, other: TaskResources<'_>) {
+    /// Removes a task from a node's account, except for the resources that it shares with `other`, which stays.
+    pub fn vacate_extra(&mut self, node: NodeId, resources: TaskResources<'_>, other: TaskResources<'_>) {
         let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else { return };
         let own = resources.reservations;
         let others = other.reservations;
         usage.nano_cpus = usage.nano_cpus.saturating_sub(own.nano_cpus.saturating_sub(others.nano_cpus));
         usage.memory_bytes = usage.memory_bytes.saturating_sub(own.memory_bytes.saturating_sub(others.memory_bytes));
-        for port in resources.host_ports_beyond(other) {
-            count_down(&mut usage.host_ports, port);
+        for port in resources.extra_host_ports(other) {
+            decrement(&mut usage.host_ports, port);
         }
-        usage.generic.remove(&beyond(resources.generic, other.generic));
+        usage.generic.remove(&difference(resources.generic, other.generic));
     }
 
     /// Removes a task from a node's account. The arguments have to be those given to [`Cluster::occupy`].
@@ -215,11 +222,11 @@ impl Cluster {
         usage.memory_bytes = usage.memory_bytes.saturating_sub(resources.reservations.memory_bytes);
         usage.tasks = usage.tasks.saturating_sub(1);
         for port in resources.ports.iter().filter_map(PortConfig::host_port) {
-            count_down(&mut usage.host_ports, port);
+            decrement(&mut usage.host_ports, port);
         }
         usage.generic.remove(resources.generic);
         if let Some(nodes) = self.services.get_mut(&service) {
-            count_down(nodes, node);
+            decrement(nodes, node);
             if nodes.is_empty() {
                 self.services.remove(&service);
             }
@@ -239,7 +246,7 @@ pub struct TaskResources<'a> {
 }
 
 impl TaskResources<'_> {
-    fn host_ports_beyond(&self, other: Self) -> Vec<PublishedPort> {
+    fn extra_host_ports(&self, other: Self) -> Vec<PublishedPort> {
         let others: BTreeSet<PublishedPort> = other.ports.iter().filter_map(PortConfig::host_port).collect();
         self.ports.iter().filter_map(PortConfig::host_port).filter(|port| !others.contains(port)).collect()
     }
@@ -254,7 +261,7 @@ pub struct Placed {
     pub generic: GenericResources,
 }
 
-fn count_down<K: Ord>(counts: &mut BTreeMap<K, u64>, key: K) {
+fn decrement<K: Ord>(counts: &mut BTreeMap<K, u64>, key: K) {
     if let Some(count) = counts.get_mut(&key) {
         *count = count.saturating_sub(1);
         if *count == 0 {
@@ -303,7 +310,7 @@ impl<'a> Request<'a> {
         Self {
             service,
             reservations: Reservations::clone(&template.resources.reservations),
-            generic: generic::wanted(&template.resources.reservations.generic_resources),
+            generic: generic::requested_counts(&template.resources.reservations.generic_resources),
             ports,
             constraints: template.placement.constraints.iter().map(|text| text.parse().ok()).collect(),
             platforms: &template.placement.platforms,
@@ -319,8 +326,8 @@ impl<'a> Request<'a> {
 
     /// Returns whether the node satisfies the service's constraints and platforms, regardless of its health,
     /// availability and load.
-    pub fn is_wanted_on(&self, id: NodeId, node: &Node) -> bool {
-        filter::suits(self, id, node).is_none()
+    pub fn matches_node(&self, id: NodeId, node: &Node) -> bool {
+        filter::placement_refusal(self, id, node).is_none()
     }
 
     /// Returns the node's values of the labels over which the tasks are spread, outermost first.
@@ -356,14 +363,14 @@ pub fn place(request: &Request<'_>, cluster: &Cluster) -> Result<NodeId, Refusal
         match filter::refusal(request, id, node, tasks) {
             Some(filter) => refusals.count(filter),
             None => {
-                let standing = branches.standing(request, node, rank::rank(request, id, node, tasks));
-                if best.is_none_or(|best| standing < best) {
-                    best = Some(standing);
+                let spread_rank = branches.spread_rank(request, node, rank::rank(request, id, node, tasks));
+                if best.is_none_or(|best| spread_rank < best) {
+                    best = Some(spread_rank);
                 }
             }
         }
     }
-    best.map(|standing| standing.rank.id).ok_or(refusals)
+    best.map(|spread_rank| spread_rank.rank.id).ok_or(refusals)
 }
 
 /// Assigns a task to a node that passed the filters: chooses its generic resources and counts it there.
@@ -407,8 +414,8 @@ impl Placer {
         Self { fitting: Tree::new(request, cluster, fitting), refusals }
     }
 
-    /// Returns whether the service's tasks are as even as can be if the next one goes to the node `id`, where it takes
-    /// the place of one that leaves. Left to the order of the nodes if the tasks are spread over groups of them.
+    /// Returns whether the service stays evenly spread if its next task replaces one on the node `id`. With placement
+    /// preferences this is false while any node fits, so that the ranking decides.
     pub fn is_even_on(&self, request: &Request<'_>, id: NodeId, cluster: &Cluster) -> bool {
         let Some(best) = self.fitting.best() else { return true };
         let tasks = cluster.tasks_of(request.service).get(&id).copied().unwrap_or(0);
@@ -418,8 +425,8 @@ impl Placer {
             && (own.suspect, own.avoided, own.service_tasks) <= (best.suspect, best.avoided, best.service_tasks)
     }
 
-    /// Ranks a node again that was given a task in another way.
-    pub fn recount(&mut self, request: &Request<'_>, id: NodeId, cluster: &Cluster) {
+    /// Updates the rank of a node that got a task outside of this placer.
+    pub fn rerank(&mut self, request: &Request<'_>, id: NodeId, cluster: &Cluster) {
         let Tree::Nodes(heap) = &mut self.fitting else { return };
         let Some(node) = cluster.nodes.get(&id) else { return };
         let tasks = cluster.tasks_of(request.service).get(&id).copied().unwrap_or(0);

@@ -1,11 +1,11 @@
 //! Runs the tasks of one node: turns what the cluster wants and what the driver reports into driver calls and status.
 //!
-//! [`Agent`] manages all tasks of a node. [`life`] is the state machine of a single task, [`admission`] decides whether
-//! the node has room for it, [`plan`] resolves what the driver needs, and [`health`] evaluates health checks. Which
-//! task runs on which node is decided elsewhere and arrives as [`Wanted`].
+//! [`Agent`] manages all tasks of a node. [`lifecycle`] is the state machine of a single task, [`admission`] decides
+//! whether the node has room for it, [`plan`] resolves what the driver needs, and [`health`] evaluates health checks.
+//! Which task runs on which node is decided elsewhere and arrives as [`Assignment`].
 //!
-//! A node prepares a task only once it knows the service as it was when the task was made, as names and volumes may
-//! depend on it.
+//! A node prepares a task only once it has the version of the service that the task was created for, since names and
+//! volumes may depend on it.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -17,15 +17,17 @@ use shoal_protocol::spec::templates::TaskContext;
 use shoal_protocol::spec::{ContainerSpec, Limits, LogDriver, NodeNetwork, PortConfig, PublishedPort};
 use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId, TaskId, WallTime};
 
-pub use agent::{Agent, AgentAction, NodeIdentity, ServiceAnnotations, Wanted};
+pub use agent::{Agent, AgentAction};
+pub use assignment::{Assignment, NodeIdentity, ServiceAnnotations};
 use health::HealthStatus;
 
 use crate::overlay::Attachment;
 
 pub mod admission;
 mod agent;
+mod assignment;
 pub mod health;
-pub mod life;
+pub mod lifecycle;
 pub mod plan;
 
 /// Everything a driver needs to run one task, with spec, identity and environment resolved.
@@ -65,7 +67,7 @@ pub struct ContainerPlan {
     /// Values for the placeholders of templates in secrets and configs.
     #[serde(default)]
     pub context: TaskContext,
-    /// Places of the container in networks of the cluster.
+    /// Attachments of the container to networks of the cluster.
     #[serde(default)]
     pub attachments: Vec<Attachment>,
     /// True if the container reaches nothing outside these networks: all of them are internal, and it publishes no
@@ -96,23 +98,24 @@ pub struct PlannedFile {
     pub mode: u32,
 }
 
-/// The steps before a container gets its stop signal. Both times are zero unless other tasks of the service serve
-/// meanwhile.
+/// The connection draining before a container gets its stop signal. Both times are zero unless other tasks of the
+/// service serve meanwhile.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Farewell {
+pub struct PreStop {
     /// Minimum time for which the container keeps running, so that other nodes learn not to open new connections to it.
-    pub notice: Duration,
+    pub delay: Duration,
     /// Maximum time to wait for the container's open connections to end.
     pub drain: Duration,
-    /// A process of the container, if it also has connections that this node does not forward: those of a network.
+    /// A process of the container if it is in an overlay network, where it has connections that this node does not
+    /// forward.
     pub pid: Option<u32>,
 }
 
 /// A call from the agent to a driver. Calls for one task are made one after another, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DriverCall {
-    /// Gets the image and finds out whether the container can start, while the one that it replaces goes on. Creates it
-    /// if it has no named volumes: those are still in use, or on their way here.
+    /// Pulls the image and checks that the container can start, while its predecessor still runs. Also creates the
+    /// container, unless it has named volumes: those are still in use, or being moved here.
     Check {
         /// Plan of the container that is to replace a running one.
         plan: Box<ContainerPlan>,
@@ -131,13 +134,13 @@ pub enum DriverCall {
         /// Grace period of the container's plan, or an estimate of it. The timeout of the call is derived from it.
         grace: Duration,
         /// Steps before the stop signal is sent.
-        farewell: Farewell,
+        pre_stop: PreStop,
     },
     /// Removes a container and everything that belongs to it. Idempotent.
     Remove(TaskId),
-    /// Ends the pull for which the present call for a task waits, as nobody wants the task any more. That call is then
-    /// answered; this one gets no answer of its own.
-    GiveUp(TaskId),
+    /// Cancels the pull that the task's outstanding call waits for, because the task is no longer wanted. That call is
+    /// then answered; this one gets no answer of its own.
+    CancelPull(TaskId),
 }
 
 /// A running container.
@@ -158,19 +161,19 @@ pub struct Running {
     pub keeps_data: bool,
 }
 
-/// A report of a driver about one task. Every call but [`DriverCall::GiveUp`] is answered by exactly one report.
+/// A report of a driver about one task. Every call but [`DriverCall::CancelPull`] is answered by exactly one report.
 /// [`DriverReport::Pulling`], [`DriverReport::Exited`] and [`DriverReport::Health`] answer no call and may arrive at
 /// any time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DriverReport {
-    /// The image is there, and nothing speaks against the container.
+    /// The image is present, and the container passed its checks.
     Checked,
     /// The image and the container are ready.
     Prepared {
         /// ID that the driver gave the container.
         container_id: String,
     },
-    /// The image is on its way. The call goes on.
+    /// The image is being pulled. The call is still outstanding.
     Pulling {
         /// Bytes that have arrived.
         received: u64,
@@ -179,7 +182,7 @@ pub enum DriverReport {
     },
     /// The container could not be prepared yet, because something it needs is not available. The call has to be
     /// repeated.
-    NotYet {
+    RetryLater {
         /// Reason to show to users.
         reason: String,
     },
@@ -220,7 +223,7 @@ pub enum DriverReport {
 
 /// A container of this node that the driver found when the daemon started.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
+pub struct FoundContainer {
     /// Task for which the container was created.
     pub task: TaskId,
     /// Service of the task.

@@ -1,12 +1,13 @@
-//! Rolls a changed spec out to a service's tasks: decides which slots are replaced next and when the update is done.
+//! Rolling updates: decides which slots of a service are replaced next, and when the update is done.
 //!
 //! Each step is decided from a snapshot of the service's slots. The slots show what was done so far, so a new holder
 //! continues where the last one stopped; only the times at which tasks were first seen running are its own
-//! observations. Policies and messages are Swarm's. Source: SwarmKit, `orchestrator/update`. Unlike there, the first
-//! batch is watched before others are replaced, and the rest follows while it is watched: a version that fails early
-//! costs one batch, and a good one is rolled out sooner.
-//! A version that fails later costs the replicas that were replaced by then. An update is complete when only replicas
-//! without a place are left, unless the new version runs nowhere.
+//! observations. Policies and messages are Swarm's. Source: SwarmKit, `orchestrator/update`.
+//!
+//! Unlike in Swarm, the first batch is a canary: it has to run for the monitor period before other slots are replaced.
+//! Later batches do not wait for that period. So a version that fails early costs one batch, and a good one is rolled
+//! out sooner. A version that fails later costs the replicas that were replaced by then. Replicas that fit on no node
+//! do not keep an update from completing, unless the new version runs nowhere.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use shoal_protocol::value::{Progress, UpdateState};
 use shoal_protocol::{Now, TaskId, Time};
 
 /// The message of a rollback that a user asked for.
-const ASKED: &str = "manually requested rollback";
+const MANUAL_ROLLBACK: &str = "manually requested rollback";
 
 /// The state of a slot relative to the service's current spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,14 +26,14 @@ pub enum Phase {
     Dirty {
         /// True if the task runs. Slots whose task does not run are replaced first.
         running: bool,
-        /// False if the task is kept because another slot is without a place and this one would be, too.
-        has_place: bool,
+        /// False if the task is kept because another slot is unplaced and this slot's successor would not fit either.
+        successor_fits: bool,
         /// True if a node could not prepare the new task before. The slot is tried again, but the update does not wait
         /// for it.
         was_refused: bool,
     },
     /// The slot is between two tasks: the old one is stopping or the new one is starting.
-    Moving,
+    Replacing,
     /// The update has replaced the slot's task, but no node takes the new one.
     Unplaced,
     /// The slot's task runs the current spec.
@@ -50,11 +51,11 @@ pub enum Phase {
 /// The part of a service that its last write has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// Nothing of its tasks.
+    /// The tasks did not change.
     Other,
-    /// Tasks that run for good.
+    /// Long-running tasks changed.
     Tasks,
-    /// Tasks that end when their work is done.
+    /// Tasks that run to completion changed.
     OneOffTasks,
 }
 
@@ -68,7 +69,7 @@ pub struct Input<'a> {
     pub rolls_back: bool,
     /// Index of the change of the service that began the update.
     pub index: u64,
-    /// What that write has changed. It only matters until the update has a progress.
+    /// What that write changed. It only matters until the update has a progress record.
     pub change: Change,
     /// Stored progress of the last update, if any.
     pub progress: Option<&'a Progress>,
@@ -101,7 +102,7 @@ pub struct Step {
 struct Dirty {
     running: bool,
     name: SlotName,
-    has_place: bool,
+    successor_fits: bool,
     was_refused: bool,
 }
 
@@ -109,17 +110,17 @@ struct Dirty {
 pub fn step(input: &Input<'_>) -> Step {
     let mut dirty: Vec<Dirty> = Vec::new();
     for &(name, phase) in input.slots {
-        if let Phase::Dirty { running, has_place, was_refused } = phase {
-            dirty.push(Dirty { running, name, has_place, was_refused });
+        if let Phase::Dirty { running, successor_fits, was_refused } = phase {
+            dirty.push(Dirty { running, name, successor_fits, was_refused });
         }
     }
     dirty.sort_unstable();
     let Some(progress) = input.progress.filter(|progress| progress.index == input.index) else {
         return match (dirty.is_empty(), input.progress) {
-            (false, _) => begin(input, &dirty),
+            (false, _) => start_update(input, &dirty),
             // A requested rollback gets a result even if there is no task to change.
-            (true, _) if input.rolls_back => begin(input, &dirty),
-            (true, _) if is_unseen(input) => join(input),
+            (true, _) if input.rolls_back => start_update(input, &dirty),
+            (true, _) if is_implicit_update(input) => start_implicit(input),
             (true, Some(_)) => Step { progress: Some(None), ..Step::default() },
             (true, None) => Step::default(),
         };
@@ -128,12 +129,12 @@ pub fn step(input: &Input<'_>) -> Step {
         UpdateState::Paused | UpdateState::RollbackPaused => Step::default(),
         UpdateState::Completed | UpdateState::RollbackCompleted if dirty.is_empty() => Step::default(),
         UpdateState::Completed | UpdateState::RollbackCompleted if dirty.iter().all(|slot| slot.was_refused) => {
-            batch(input, &dirty)
+            next_batch(input, &dirty)
         }
-        UpdateState::Completed | UpdateState::RollbackCompleted => begin(input, &dirty),
+        UpdateState::Completed | UpdateState::RollbackCompleted => start_update(input, &dirty),
         // The previous spec has not been restored yet.
         UpdateState::RollbackStarted if !input.rolls_back => Step::default(),
-        UpdateState::Updating | UpdateState::RollbackStarted => go_on(input, progress, &dirty),
+        UpdateState::Updating | UpdateState::RollbackStarted => continue_update(input, progress, &dirty),
     }
 }
 
@@ -142,38 +143,38 @@ pub fn wants_rollback(progress: &Progress, index: u64, rolls_back: bool) -> bool
     progress.state == UpdateState::RollbackStarted && progress.index == index && !rolls_back
 }
 
-/// Returns whether there is an update although no slot is dirty: slots that were between two tasks have taken the new
-/// version by themselves.
-fn is_unseen(input: &Input<'_>) -> bool {
+/// Returns whether there is an update although no slot is dirty, because all slots were between two tasks and got the
+/// new version anyway.
+fn is_implicit_update(input: &Input<'_>) -> bool {
     let was_under_way = input.progress.is_some_and(|progress| progress.state == UpdateState::Updating);
     !input.slots.is_empty() && (was_under_way || input.change != Change::Other)
 }
 
-/// Gives such an update its progress. Tasks that end by themselves are not watched, since a failure would have the
-/// earlier version do its work again.
-fn join(input: &Input<'_>) -> Step {
+/// Creates the progress record of such an update. Tasks that run to completion are not monitored, since a rollback
+/// would make the earlier version do its work again.
+fn start_implicit(input: &Input<'_>) -> Step {
     let state = UpdateState::Updating;
-    let message = in_progress(input);
+    let message = progress_message(input);
     let progress = Progress { index: input.index, state, started: input.now.wall, completed: None, message };
     let slots = if input.change == Change::OneOffTasks { &[] } else { input.slots };
-    let next = go_on(&Input { slots, ..*input }, &progress, &[]);
+    let next = continue_update(&Input { slots, ..*input }, &progress, &[]);
     Step { progress: next.progress.or(Some(Some(progress))), ..next }
 }
 
-fn begin(input: &Input<'_>, dirty: &[Dirty]) -> Step {
+fn start_update(input: &Input<'_>, dirty: &[Dirty]) -> Step {
     let (state, message) = match input.progress {
-        _ if !input.rolls_back => (UpdateState::Updating, in_progress(input)),
+        _ if !input.rolls_back => (UpdateState::Updating, progress_message(input)),
         // Other objects may have been written since, so the index of the rollback tells nothing.
         Some(failed) if failed.state == UpdateState::RollbackStarted => {
             (UpdateState::RollbackStarted, failed.message.clone())
         }
-        Some(_) | None => (UpdateState::RollbackStarted, ASKED.to_owned()),
+        Some(_) | None => (UpdateState::RollbackStarted, MANUAL_ROLLBACK.to_owned()),
     };
     let progress = Progress { index: input.index, state, started: input.now.wall, completed: None, message };
-    Step { progress: Some(Some(progress)), ..batch(input, dirty) }
+    Step { progress: Some(Some(progress)), ..next_batch(input, dirty) }
 }
 
-fn go_on(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> Step {
+fn continue_update(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> Step {
     let store = |progress| Step { progress: Some(Some(progress)), ..Step::default() };
     if let Some((task, error)) = input.failed
         && input.policy.failure_action != FailureAction::Continue
@@ -189,67 +190,68 @@ fn go_on(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> Step {
         return store(Progress { state, message, ..progress.clone() });
     }
     let is_any = |which: fn(&Phase) -> bool| input.slots.iter().any(|(_, phase)| which(phase));
-    // A slot without a place does not keep the update from its end, unless the new version runs nowhere at all.
+    // An unplaced slot does not keep the update from completing, unless the new version runs nowhere at all.
     let runs_nowhere =
         is_any(|phase| *phase == Phase::Unplaced) && !is_any(|phase| matches!(phase, Phase::Running { .. }));
-    let is_under_way = runs_nowhere || is_any(|phase| *phase == Phase::Moving);
-    let watched_until = pending_ends(input, Duration::from_nanos(input.policy.monitor)).max();
-    if dirty.is_empty() && !is_under_way && watched_until.is_none() {
+    let is_in_progress = runs_nowhere || is_any(|phase| *phase == Phase::Replacing);
+    let watched_until = pending_deadlines(input, Duration::from_nanos(input.policy.monitor)).max();
+    if dirty.is_empty() && !is_in_progress && watched_until.is_none() {
         let (state, message) = match (input.rolls_back, progress.message.as_str()) {
             (false, _) => (UpdateState::Completed, "update completed".to_owned()),
-            (true, ASKED) => (UpdateState::RollbackCompleted, "rollback completed".to_owned()),
-            // The user may ask only now what became of the update.
+            (true, MANUAL_ROLLBACK) => (UpdateState::RollbackCompleted, "rollback completed".to_owned()),
+            // Keep the reason for the rollback, since the user may not have seen it yet.
             (true, why) => (UpdateState::RollbackCompleted, format!("rollback completed: {why}")),
         };
         return store(Progress { state, completed: Some(input.now.wall), message, ..progress.clone() });
     }
     let next = match dirty {
         [] => Step { wake: watched_until, ..Step::default() },
-        dirty => batch(input, dirty),
+        dirty => next_batch(input, dirty),
     };
     // The message of a rollback stays, since it tells why there is one.
-    let message = if input.rolls_back { progress.message.clone() } else { in_progress(input) };
-    let is_news = message != progress.message;
-    Step { progress: is_news.then(|| Some(Progress { message, ..progress.clone() })), ..next }
+    let message = if input.rolls_back { progress.message.clone() } else { progress_message(input) };
+    let has_changed = message != progress.message;
+    Step { progress: has_changed.then(|| Some(Progress { message, ..progress.clone() })), ..next }
 }
 
-/// Returns the message of an update that goes on, with what it waits for.
-fn in_progress(input: &Input<'_>) -> String {
+/// Returns the message of an update in progress, with what it waits for.
+fn progress_message(input: &Input<'_>) -> String {
     let refusal = input.refusal.map(|refusal| format!(": {refusal}")).unwrap_or_default();
     format!("update in progress{refusal}")
 }
 
 /// Returns the future times at which updated tasks will have run for `period`.
-fn pending_ends(input: &Input<'_>, period: Duration) -> impl Iterator<Item = Time> {
+fn pending_deadlines(input: &Input<'_>, period: Duration) -> impl Iterator<Item = Time> {
     let now = input.now.time;
     input.slots.iter().filter_map(move |(_, phase)| match *phase {
         Phase::Running { since, updated: true } => Some(since + period).filter(|end| *end > now),
         Phase::Running { updated: false, .. }
         | Phase::Dirty { .. }
-        | Phase::Moving
+        | Phase::Replacing
         | Phase::Unplaced
         | Phase::Settled => None,
     })
 }
 
 /// Starts as many dirty slots as the policy's parallelism allows. Slots between two tasks, and slots whose delay is not
-/// over, count against it. Until as many tasks of the new version as make a batch have run for the monitor period, all
-/// updated slots count as well, so a version that fails costs one batch.
-fn batch(input: &Input<'_>, dirty: &[Dirty]) -> Step {
+/// over, count against it. Until a full batch of the new version has run for the monitor period, all updated slots
+/// count as well, so a version that fails costs one batch.
+fn next_batch(input: &Input<'_>, dirty: &[Dirty]) -> Step {
     let delay = Duration::from_nanos(input.policy.delay);
-    let moving = input.slots.iter().filter(|(_, phase)| *phase == Phase::Moving).count();
+    let replacing = input.slots.iter().filter(|(_, phase)| *phase == Phase::Replacing).count();
     let updated = input.slots.iter().filter(|(_, phase)| matches!(phase, Phase::Running { updated: true, .. })).count();
-    let watched = pending_ends(input, Duration::from_nanos(input.policy.monitor)).count();
+    let watched = pending_deadlines(input, Duration::from_nanos(input.policy.monitor)).count();
     let allowed = match usize::try_from(input.policy.parallelism) {
         Ok(0) | Err(_) => usize::MAX,
         Ok(parallelism) => parallelism,
     };
     let is_proven = updated - watched >= allowed.min(input.slots.len());
-    let rest = if is_proven { delay } else { delay.max(Duration::from_nanos(input.policy.monitor)) };
-    let resting = if is_proven { pending_ends(input, rest).count() } else { updated };
-    let free = allowed.saturating_sub(moving + resting);
-    let start: Vec<SlotName> = dirty.iter().filter(|slot| slot.has_place).take(free).map(|slot| slot.name).collect();
-    let wake = if start.len() < dirty.len() { pending_ends(input, rest).min() } else { None };
+    let wait = if is_proven { delay } else { delay.max(Duration::from_nanos(input.policy.monitor)) };
+    let waiting = if is_proven { pending_deadlines(input, wait).count() } else { updated };
+    let free = allowed.saturating_sub(replacing + waiting);
+    let start: Vec<SlotName> =
+        dirty.iter().filter(|slot| slot.successor_fits).take(free).map(|slot| slot.name).collect();
+    let wake = if start.len() < dirty.len() { pending_deadlines(input, wait).min() } else { None };
     Step { start, progress: None, wake }
 }
 

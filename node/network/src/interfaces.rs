@@ -12,42 +12,45 @@ use shoal_protocol::ipv6::Ipv6Subnet;
 
 use crate::kernel::link_index;
 use crate::overlay::ipv6_of;
-use crate::overlay::router::LINK_ADDRESS;
 
-/// Configures a container's interface in one of the cluster's networks again, after it was replaced. Must be called in
-/// the container's network namespace. `leads_out` is true if the container has its default route there.
-pub fn configure_again(interface: &str, place: &Attachment, leads_out: bool) -> io::Result<()> {
-    set_ipv6_of(interface, place)?;
-    talk(async |handle| {
-        bring_up_attachment(&handle, interface, place).await?;
-        if leads_out { lead_out(&handle, place.gateway).await } else { Ok(()) }
+/// The router's IPv6 address on the link of a container.
+pub(crate) const LINK_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
+
+/// Reconfigures a container's overlay interface after it was recreated. Must be called in the container's network
+/// namespace.
+pub fn reconfigure(interface: &str, attachment: &Attachment, has_default_route: bool) -> io::Result<()> {
+    configure_ipv6(interface, attachment)?;
+    with_netlink(async |handle| {
+        bring_up_attachment(&handle, interface, attachment).await?;
+        if has_default_route { set_default_route(&handle, attachment.gateway).await } else { Ok(()) }
     })
 }
 
 /// Enables IPv6 on an interface if its network has it, or else disables it.
-pub fn set_ipv6_of(interface: &str, place: &Attachment) -> io::Result<()> {
-    let set = if ipv6_of(place).is_some() { enable_ipv6 } else { disable_ipv6 };
+pub fn configure_ipv6(interface: &str, attachment: &Attachment) -> io::Result<()> {
+    let set = if ipv6_of(attachment).is_some() { enable_ipv6 } else { disable_ipv6 };
     set(interface)
 }
 
-/// Makes a container find its network behind the router after its interface was moved there from a bridge, where it saw
-/// its neighbours itself. Must be called in the container's network namespace. `leads_out` is true if it is to have its
-/// default route there.
-pub fn turn_to_router(interface: &str, place: &Attachment, leads_out: bool) -> io::Result<()> {
-    talk(async |handle| {
+/// Points a container's routes at the router and flushes its neighbour cache, after its veth was moved there from a
+/// bridge. Must be called in the container's network namespace.
+pub fn switch_to_router(interface: &str, attachment: &Attachment, has_default_route: bool) -> io::Result<()> {
+    with_netlink(async |handle| {
         let Some(index) = link_index(&handle, interface).await.map_err(|_| rtnetlink::Error::RequestFailed)? else {
             return Ok(()); // the container has ended
         };
-        if let Some(ipv6) = ipv6_of(place) {
-            // Comes before the engine's own route for the same block.
-            handle.route().add(through_router(ipv6, place, index).priority(1).build()).replace().execute().await?;
+        if let Some(ipv6) = ipv6_of(attachment) {
+            // Takes precedence over the engine's route for the same block.
+            handle.route().add(ipv6_route(ipv6, attachment, index).priority(1).build()).replace().execute().await?;
         }
-        if leads_out {
-            lead_out(&handle, place.gateway).await?; // the engine may have chosen another network
+        if has_default_route {
+            set_default_route(&handle, attachment.gateway).await?; // the engine may have chosen another network
         }
         let neighbours: Vec<NeighbourMessage> = handle.neighbours().get().execute().try_collect().await?;
         let is_learnt = |state| !matches!(state, NeighbourState::Permanent | NeighbourState::Noarp);
-        for learnt in neighbours.into_iter().filter(|of| of.header.ifindex == index && is_learnt(of.header.state)) {
+        for learnt in
+            neighbours.into_iter().filter(|entry| entry.header.ifindex == index && is_learnt(entry.header.state))
+        {
             // It may have expired meanwhile.
             let _ = handle.neighbours().del(learnt).execute().await;
         }
@@ -55,9 +58,9 @@ pub fn turn_to_router(interface: &str, place: &Attachment, leads_out: bool) -> i
     })
 }
 
-/// Runs a function that configures this thread's network namespace. Needs no other thread: the Tokio runtime uses this
-/// one, and ends with the function.
-pub fn talk<T>(configure: impl AsyncFnOnce(Handle) -> Result<T, rtnetlink::Error>) -> io::Result<T> {
+/// Runs a function with a netlink handle for this thread's network namespace. It spawns no thread: a temporary Tokio
+/// runtime runs on this one.
+pub fn with_netlink<T>(configure: impl AsyncFnOnce(Handle) -> Result<T, rtnetlink::Error>) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     runtime.block_on(async {
         let (connection, handle, _) = rtnetlink::new_connection()?;
@@ -109,22 +112,26 @@ pub async fn bring_up_interface(
 }
 
 /// Gives an interface its addresses and routes in one of the cluster's networks, and enables it.
-pub async fn bring_up_attachment(handle: &Handle, interface: &str, place: &Attachment) -> Result<(), rtnetlink::Error> {
-    let prefix = place.subnet.prefix();
-    let index = bring_up_interface(handle, interface, place.address, prefix).await?;
-    let Some(ipv6) = ipv6_of(place) else { return Ok(()) };
-    handle.address().add(index, ipv6.ipv6_of(place.address).into(), 128).execute().await?;
-    handle.route().add(through_router(ipv6, place, index).build()).execute().await
+pub async fn bring_up_attachment(
+    handle: &Handle,
+    interface: &str,
+    attachment: &Attachment,
+) -> Result<(), rtnetlink::Error> {
+    let prefix = attachment.subnet.prefix();
+    let index = bring_up_interface(handle, interface, attachment.address, prefix).await?;
+    let Some(ipv6) = ipv6_of(attachment) else { return Ok(()) };
+    handle.address().add(index, ipv6.ipv6_of(attachment.address).into(), 128).execute().await?;
+    handle.route().add(ipv6_route(ipv6, attachment, index).build()).execute().await
 }
 
 /// Returns the route for the IPv6 part of a container's network.
-fn through_router(ipv6: Ipv6Subnet, place: &Attachment, interface: u32) -> RouteMessageBuilder<Ipv6Addr> {
-    let part = ipv6.part(place.subnet);
+fn ipv6_route(ipv6: Ipv6Subnet, attachment: &Attachment, interface: u32) -> RouteMessageBuilder<Ipv6Addr> {
+    let part = ipv6.map_subnet(attachment.subnet);
     let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(part.first(), part.prefix());
     route.gateway(LINK_ADDRESS).output_interface(interface)
 }
 
 /// Sets the default route.
-pub async fn lead_out(handle: &Handle, gateway: Ipv4Addr) -> Result<(), rtnetlink::Error> {
+pub async fn set_default_route(handle: &Handle, gateway: Ipv4Addr) -> Result<(), rtnetlink::Error> {
     handle.route().add(RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build()).replace().execute().await
 }

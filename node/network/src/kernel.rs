@@ -1,4 +1,4 @@
-//! Helpers for code that sets up networks: names, packet rules, netlink errors, and the daemon's runtime directory.
+//! Helpers for the kernel's network APIs: netlink queries and errors, running `nft`, and the runtime directory.
 
 use std::fs::{self, File};
 use std::io;
@@ -24,7 +24,7 @@ use tokio::time::timeout;
 pub const RUNTIME_DIR: &str = "/run/shoal";
 
 /// Timeout of one run of `nft`.
-const NFT_MAX: Duration = Duration::from_secs(10);
+const NFT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Netlink error code: the interface does not exist.
 pub const ENODEV: i32 = -libc::ENODEV;
@@ -51,10 +51,10 @@ pub fn digest(text: &str) -> String {
     hex::encode(Sha256::digest(text))
 }
 
-/// Treats the netlink error `done` as success, as it says that there was nothing left to do.
-pub fn unless(done: i32, result: Result<(), rtnetlink::Error>) -> io::Result<()> {
+/// Treats the netlink error `errno` as success, which makes an operation idempotent.
+pub fn ignore_errno(errno: i32, result: Result<(), rtnetlink::Error>) -> io::Result<()> {
     match result {
-        Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == done => Ok(()),
+        Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == errno => Ok(()),
         other => other.map_err(io::Error::other),
     }
 }
@@ -78,32 +78,31 @@ pub fn name_of_link(link: &LinkMessage) -> Option<&str> {
     })
 }
 
-/// Returns the index of the other end of a pair of interfaces, in the namespace where that is.
-pub fn other_end_of(link: &LinkMessage) -> Option<u32> {
+/// Returns the index of a veth's peer, which is valid in the peer's namespace.
+pub fn veth_peer(link: &LinkMessage) -> Option<u32> {
     link.attributes.iter().find_map(|attribute| match attribute {
         LinkAttribute::Link(index) => Some(*index),
         _ => None,
     })
 }
 
-/// Returns the index of the other end of the interface with this name; `None` if there is no such pair.
-pub async fn other_end(handle: &rtnetlink::Handle, name: &str) -> io::Result<Option<u32>> {
+/// Returns the peer index of the named veth; `None` if there is no such veth.
+pub async fn veth_peer_by_name(handle: &rtnetlink::Handle, name: &str) -> io::Result<Option<u32>> {
     let Some(index) = link_index(handle, name).await? else { return Ok(None) };
     let link = handle.link().get().match_index(index).execute().boxed().try_next().await.map_err(io::Error::other)?;
-    Ok(link.as_ref().and_then(other_end_of))
+    Ok(link.as_ref().and_then(veth_peer))
 }
 
-/// Returns the number by which the kernel names a network namespace in what it says of interfaces that lead there;
-/// `None` if none does.
+/// Returns the ID (`netnsid`) by which link messages refer to a network namespace; `None` if no link has a peer there.
 pub async fn namespace_id(handle: &rtnetlink::Handle, namespace: &File) -> io::Result<Option<i32>> {
     let mut message = NsidMessage::default();
     message.attributes.push(NsidAttribute::Fd(namespace.as_raw_fd().cast_unsigned()));
     let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetNsId(message));
     request.header.flags = NLM_F_REQUEST;
-    let answer = handle.clone().request(request).map_err(io::Error::other)?.next().await;
-    match answer.map(|answer| answer.payload) {
-        Some(NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNsId(answer))) => {
-            Ok(answer.attributes.into_iter().find_map(|attribute| match attribute {
+    let response = handle.clone().request(request).map_err(io::Error::other)?.next().await;
+    match response.map(|response| response.payload) {
+        Some(NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNsId(response))) => {
+            Ok(response.attributes.into_iter().find_map(|attribute| match attribute {
                 NsidAttribute::Id(id) => Some(id).filter(|id| *id >= 0),
                 _ => None,
             }))
@@ -115,7 +114,7 @@ pub async fn namespace_id(handle: &rtnetlink::Handle, namespace: &File) -> io::R
 
 /// Removes the interface with this name, if there is one.
 pub async fn delete_link(handle: &rtnetlink::Handle, name: &str) -> io::Result<()> {
-    unless(ENODEV, handle.link().del_with_message(LinkUnspec::new_with_name(name).build()).execute().await)
+    ignore_errno(ENODEV, handle.link().del_with_message(LinkUnspec::new_with_name(name).build()).execute().await)
 }
 
 /// Runs `nft` commands, all of them or none, and returns the output. Listed rules end with `# handle` and their number.
@@ -124,7 +123,7 @@ pub async fn nft(commands: &str) -> io::Result<String> {
 }
 
 /// Runs `nft` commands in another network namespace.
-pub async fn nft_within(namespace: &File, commands: &str) -> io::Result<String> {
+pub async fn nft_in_namespace(namespace: &File, commands: &str) -> io::Result<String> {
     let namespace = namespace.try_clone()?;
     let mut command = Command::new("nft");
     // SAFETY: the function runs between fork and exec, where it makes one system call and allocates nothing.
@@ -149,7 +148,7 @@ async fn run_nft(mut command: Command, commands: &str) -> io::Result<String> {
         }
         child.wait_with_output().await
     };
-    let output = timeout(NFT_MAX, run).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+    let output = timeout(NFT_TIMEOUT, run).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }

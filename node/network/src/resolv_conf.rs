@@ -1,5 +1,5 @@
-//! The machine's resolv.conf(5), and how that of a container follows from it. The rules are those of Docker Engine.
-//! Source: moby, `daemon/libnetwork/internal/resolvconf`.
+//! Parses the host's resolv.conf(5) and derives a container's from it, by Docker Engine's rules. Source: moby,
+//! `daemon/libnetwork/internal/resolvconf`.
 
 use std::fmt;
 use std::fs::File;
@@ -13,13 +13,13 @@ use rustix::net::{AddressFamily, SocketType, socket};
 use shoal_protocol::spec::container::Dns;
 
 /// The file by which programs on this machine resolve names.
-const OF_MACHINE: &str = "/etc/resolv.conf";
+const HOST_PATH: &str = "/etc/resolv.conf";
 
-/// The list of the real servers where programs on this machine ask systemd-resolved.
-const OF_SYSTEMD: &str = "/run/systemd/resolve/resolv.conf";
+/// The file in which systemd-resolved lists its upstream servers.
+const SYSTEMD_PATH: &str = "/run/systemd/resolve/resolv.conf";
 
 /// Address of systemd-resolved, which containers do not reach.
-const SYSTEMD: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
+const SYSTEMD_STUB: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
 
 /// Maximum size of a file in bytes. What follows is not read.
 const SIZE_MAX: u64 = 1 << 20;
@@ -51,15 +51,16 @@ pub struct NameServer {
 
 impl ResolvConf {
     /// Returns the settings of this machine. Without a file there are none.
-    pub fn of_machine() -> Self {
-        Self::read(Path::new(OF_MACHINE))
+    pub fn from_host() -> Self {
+        Self::read(Path::new(HOST_PATH))
     }
 
-    /// Returns the settings of this machine as far as they are of use in a network of their own.
-    pub fn beside_machine() -> Self {
-        let own = Self::of_machine();
+    /// Returns the host's settings for use in another network namespace: the stub of systemd-resolved is replaced by
+    /// its upstream servers.
+    pub fn from_host_upstream() -> Self {
+        let own = Self::from_host();
         match &own.servers[..] {
-            [only] if only.address == SYSTEMD => Some(Self::read(Path::new(OF_SYSTEMD))),
+            [only] if only.address == SYSTEMD_STUB => Some(Self::read(Path::new(SYSTEMD_PATH))),
             _ => None,
         }
         .filter(|real| !real.servers.is_empty())
@@ -73,7 +74,7 @@ impl ResolvConf {
             tracing::debug!(path = %path.display(), %error, "found no DNS settings of this machine");
         }
         if bytes.len() as u64 == SIZE_MAX {
-            // Half an address may be another address.
+            // A truncated address could parse as a different one.
             bytes.truncate(bytes.iter().rposition(|byte| *byte == b'\n').unwrap_or_default());
         }
         Self::parse(&String::from_utf8_lossy(&bytes))
@@ -97,8 +98,8 @@ impl ResolvConf {
         conf
     }
 
-    /// Puts the settings of a service in place of the machine's.
-    pub fn with(mut self, own: &Dns) -> Self {
+    /// Overrides the host's settings with those of a service.
+    pub fn with_overrides(mut self, own: &Dns) -> Self {
         if !own.nameservers.is_empty() {
             self.servers = own.nameservers.iter().filter_map(|server| server.parse().ok()).collect();
         }
@@ -118,19 +119,19 @@ impl ResolvConf {
     }
 
     /// Removes the option `ndots`. Returns true if it was there, with whatever value.
-    fn forget_ndots(&mut self) -> bool {
+    fn remove_ndots(&mut self) -> bool {
         let before = self.options.len();
         self.options.retain(|option| option != NDOTS.trim_end_matches(':') && !option.starts_with(NDOTS));
         self.options.len() < before
     }
 
-    /// Makes names of services lead to the services, by asking for them before anything else. Without the option
-    /// `ndots`, names would be searched in the machine's domains first, which may have other hosts of that name, and
-    /// whose servers may not answer. If somebody has set the option, the networks are the first domains.
-    pub fn find_services<'a>(&mut self, networks: impl Iterator<Item = &'a str>) {
+    /// Makes service names resolve before anything else. Without `ndots:0`, the host's search domains would be tried
+    /// first, which may have hosts of the same name or unresponsive servers. If `ndots` is set higher, the networks
+    /// become the first search domains instead.
+    pub fn prefer_services<'a>(&mut self, networks: impl Iterator<Item = &'a str>) {
         match self.ndots() {
             None => {
-                self.forget_ndots();
+                self.remove_ndots();
                 self.options.push(format!("{NDOTS}0"));
             }
             Some(0) => {}
@@ -138,18 +139,18 @@ impl ResolvConf {
         }
     }
 
-    /// Does the same for a container of Docker Engine, with these settings of its own. `self` is the machine's file,
-    /// which the engine reads, too.
+    /// Makes service names resolve first in a Docker Engine container with the given DNS settings. `self` is the host's
+    /// file, which the engine reads too.
     ///
-    /// The engine adds `ndots:0` itself. But where the option is set, even to 0, it passes no names without a dot on to
-    /// the node. Source: moby, `daemon/libnetwork/resolver.go`, `NdotsSet`.
-    pub fn find_services_with_engine<'a>(self, own: &Dns, networks: impl Iterator<Item = &'a str>) -> Dns {
-        let mut all = self.with(own);
+    /// The engine adds `ndots:0` itself. But if the option is set explicitly, even to 0, it does not forward
+    /// single-label names to the node. Source: moby, `daemon/libnetwork/resolver.go`, `NdotsSet`.
+    pub fn prefer_services_in_docker<'a>(self, own: &Dns, networks: impl Iterator<Item = &'a str>) -> Dns {
+        let mut all = self.with_overrides(own);
         let mut dns = own.clone();
         if all.ndots().is_some_and(|dots| dots > 0) {
-            all.find_services(networks);
+            all.prefer_services(networks);
             dns.search = all.search;
-        } else if all.forget_ndots() {
+        } else if all.remove_ndots() {
             // An empty list would mean the machine's options.
             dns.options = if all.options.is_empty() { vec![NO_OPTION.to_owned()] } else { all.options };
         }
@@ -173,7 +174,7 @@ impl fmt::Display for ResolvConf {
 
 impl NameServer {
     /// Returns the socket address of a port of this server. Fails if its interface is gone.
-    pub fn port(&self, port: u16) -> io::Result<SocketAddr> {
+    pub fn socket_address(&self, port: u16) -> io::Result<SocketAddr> {
         match self.address {
             IpAddr::V6(address) if !self.zone.is_empty() => {
                 let index = self.zone.parse().or_else(|_| {
@@ -251,7 +252,7 @@ mod tests {
             (&[], &["."], &[], "nameserver 10.0.0.1\noptions edns0\n"),
         ] {
             let dns = Dns { nameservers: texts(servers), search: texts(search), options: texts(options) };
-            assert_eq!(machine.clone().with(&dns).to_string(), want, "{dns:?}");
+            assert_eq!(machine.clone().with_overrides(&dns).to_string(), want, "{dns:?}");
         }
     }
 
@@ -266,7 +267,7 @@ mod tests {
             ("the last number counts", "options ndots:0 ndots:1\n", "search skynet\noptions ndots:0 ndots:1\n"),
         ] {
             let mut conf = ResolvConf::parse(file);
-            conf.find_services(["skynet"].into_iter());
+            conf.prefer_services(["skynet"].into_iter());
             assert_eq!(conf.to_string(), want, "{name}");
         }
     }
@@ -282,7 +283,7 @@ mod tests {
             ("none, says the service", "options ndots:2\n", &["ndots:0"], (&[], &[NO_OPTION])),
         ] {
             let own = Dns { options: texts(options), ..Dns::default() };
-            let dns = ResolvConf::parse(file).find_services_with_engine(&own, ["skynet"].into_iter());
+            let dns = ResolvConf::parse(file).prefer_services_in_docker(&own, ["skynet"].into_iter());
             assert_eq!((dns.search, dns.options), (texts(want.0), texts(want.1)), "{name}");
         }
     }
@@ -300,7 +301,8 @@ mod tests {
 
     #[test]
     fn the_interface_of_an_address_is_part_of_it() {
-        let port = |server: &str| server.parse::<NameServer>().unwrap().port(53).map(|address| address.to_string());
+        let port =
+            |server: &str| server.parse::<NameServer>().unwrap().socket_address(53).map(|address| address.to_string());
         assert_eq!(port("10.0.0.1").unwrap(), "10.0.0.1:53");
         assert_eq!(port("fe80::1%lo").unwrap(), "[fe80::1%1]:53");
         assert_eq!(port("fe80::1%7").unwrap(), "[fe80::1%7]:53");

@@ -1,4 +1,4 @@
-//! Remembers that the disk has failed, for operators: what fails for a moment often fails again.
+//! Records the last disk failure and warns operators of it, because a disk that failed once often fails again.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use shoal_protocol::WallTime;
 
-/// Time for which operators are told of a failure.
-const TOLD_FOR: Duration = Duration::from_secs(7 * 86_400);
+/// How long the warning is shown after a failure.
+const WARNING_PERIOD: Duration = Duration::from_secs(7 * 86_400);
 
 /// A failed write or sync of the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,11 +30,11 @@ impl Failure {
     }
 
     /// Returns the message for operators; `None` if the failure is long ago.
-    pub fn describe(&self, now: WallTime) -> Option<String> {
+    pub fn warning(&self, now: WallTime) -> Option<String> {
         let age = Duration::from_nanos(now.0.abs_diff(self.at.0));
-        (age < TOLD_FOR).then(|| {
+        (age < WARNING_PERIOD).then(|| {
             format!(
-                "this node's disk failed at {}: {}; nothing that was acknowledged is lost, but look after the disk before it fails for good",
+                "this node's disk failed at {}: {}; nothing that was acknowledged is lost, but check or replace the disk before it fails permanently",
                 self.at, self.error
             )
         })
@@ -61,8 +61,8 @@ mod tests {
         let failure = Failure { at: WallTime(0), ..Failure::now(&error) };
         let day = 86_400 * 1_000_000_000;
         assert!(
-            failure.describe(WallTime(6 * day)).unwrap().contains("1970-01-01T00:00:00.000000000Z: input/output error")
+            failure.warning(WallTime(6 * day)).unwrap().contains("1970-01-01T00:00:00.000000000Z: input/output error")
         );
-        assert_eq!(failure.describe(WallTime(7 * day)), None);
+        assert_eq!(failure.warning(WallTime(7 * day)), None);
     }
 }

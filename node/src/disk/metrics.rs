@@ -1,4 +1,4 @@
-//! Metrics of the store, and what they say of its disk.
+//! Commit metrics of the store, and the warning about a slow disk.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,8 +17,8 @@ pub struct DiskMetrics {
     last_ms: Arc<AtomicU64>,
 }
 
-/// Duration of a commit from which on operators are told. Leases last for three seconds.
-const SLOW: Duration = Duration::from_secs(1);
+/// Commit latency from which operators are warned. Leases last for three seconds.
+const SLOW_COMMIT: Duration = Duration::from_secs(1);
 
 impl Default for DiskMetrics {
     fn default() -> Self {
@@ -41,15 +41,16 @@ impl DiskMetrics {
     }
 
     /// Returns the message for operators if the disk is slow.
-    pub fn slowness(&self) -> Option<String> {
+    pub fn slow_disk_warning(&self) -> Option<String> {
         let took = Duration::from_millis(self.last_ms.load(Ordering::Relaxed));
         let text = "this node's disk is slow: its last write took";
-        (took >= SLOW).then(|| format!("{text} {:.1} s, and all that users change waits for it", took.as_secs_f64()))
+        (took >= SLOW_COMMIT)
+            .then(|| format!("{text} {:.1} s, which delays every change to the cluster", took.as_secs_f64()))
     }
 
-    pub(super) fn record_commit(&self, took: Duration, is_done: bool) {
+    pub(super) fn record_commit(&self, took: Duration, succeeded: bool) {
         self.last_ms.store(u64::try_from(took.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
-        if is_done {
+        if succeeded {
             self.seconds.observe(took.as_secs_f64());
         } else {
             self.errors.inc();
@@ -64,10 +65,10 @@ mod tests {
     #[test]
     fn a_slow_disk_causes_a_warning_until_it_is_fast_again() {
         let metrics = DiskMetrics::default();
-        assert_eq!(metrics.slowness(), None);
+        assert_eq!(metrics.slow_disk_warning(), None);
         metrics.record_commit(Duration::from_millis(1600), true);
-        assert!(metrics.slowness().unwrap().contains("took 1.6 s"));
+        assert!(metrics.slow_disk_warning().unwrap().contains("took 1.6 s"));
         metrics.record_commit(Duration::from_millis(5), true);
-        assert_eq!(metrics.slowness(), None);
+        assert_eq!(metrics.slow_disk_warning(), None);
     }
 }

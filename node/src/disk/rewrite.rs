@@ -1,9 +1,8 @@
-//! Rewrites the store into a new file, which keeps nothing of replaced or removed data and needs nothing of the old
-//! file.
+//! Rewrites the store into a new file, to erase deleted data or to recover from a failed sync.
 //!
-//! A database keeps replaced data in pages that it has not used again yet. That must not happen when keys that were in
-//! the clear are sealed. And after a failed sync nobody knows what the disk has of the old file. But the system still
-//! shows all of it, and checksums tell whether that is so.
+//! A database leaves replaced data in its free pages, which would expose plaintext keys after they are sealed. After a
+//! failed sync, the old file's state on disk is unknown, but the page cache should still hold all of it, and checksums
+//! verify that.
 //!
 //! The new store is written under another name, read again from the disk, and then renamed to that of the old one, so a
 //! crash leaves one of the two. Then the old file is overwritten. Copies that the file system or the medium keeps
@@ -15,24 +14,30 @@ use std::path::Path;
 
 use redb::Database;
 
+use super::file_io::FileWrapper;
 use super::layout;
-use super::medium::Mount;
-use super::{Batch, DiskError, io_error, make_store, put_in_place, recall_store, reload, remove_new};
+use super::{Batch, DiskError, create_store, drop_page_cache, io_error, open_buffered, remove_new, rename_into_place};
 
 /// Number of bytes that are overwritten in one write.
-const BLOCK: usize = 64 << 10;
+const ERASE_BLOCK_BYTES: usize = 64 << 10;
 
 /// Replaces the store at `path`, which is open as `database`, by a new one with the same content changed by `batches`.
 ///
 /// After an error the store on disk is the old one, or the new one if only syncing the directory failed.
-pub(super) fn rewrite(mount: &Mount, path: &Path, database: Database, batches: &[&Batch]) -> Result<(), DiskError> {
+pub(super) fn rewrite(
+    wrap: &FileWrapper,
+    path: &Path,
+    database: Database,
+    batches: &[&Batch],
+) -> Result<(), DiskError> {
     let data_dir = path.parent().unwrap_or(Path::new("."));
     let new = remove_new(data_dir)?;
-    let made = make_store(mount, &new, |to| super::guarded(|| layout::renew(&database, to, batches)))
-        .and_then(|()| read_back(mount, &new))
-        .and_then(|()| OpenOptions::new().write(true).open(path).map_err(|source| io_error("open", path, source)))
-        .and_then(|old| put_in_place(data_dir, &new, path).map(|()| old));
-    let old = match made {
+    let replaced =
+        create_store(wrap, &new, |to| super::catch_panic(|| layout::copy_with_changes(&database, to, batches)))
+            .and_then(|()| read_back(wrap, &new))
+            .and_then(|()| OpenOptions::new().write(true).open(path).map_err(|source| io_error("open", path, source)))
+            .and_then(|old| rename_into_place(data_dir, &new, path).map(|()| old));
+    let old = match replaced {
         Ok(old) => old,
         Err(error) => {
             let _ = std::fs::remove_file(&new);
@@ -47,13 +52,13 @@ pub(super) fn rewrite(mount: &Mount, path: &Path, database: Database, batches: &
     Ok(())
 }
 
-/// Fails if the disk does not have the store that was written to it. Some disks that are out of room lose data without
-/// an error, such as loop devices.
-fn read_back(mount: &Mount, new: &Path) -> Result<(), DiskError> {
-    reload(mount, new)?;
-    match recall_store(mount, new, true, |_| Ok(())) {
+/// Verifies a new store by reading it from the disk. Some devices, such as loop devices, silently lose writes when they
+/// are full.
+fn read_back(wrap: &FileWrapper, new: &Path) -> Result<(), DiskError> {
+    drop_page_cache(wrap, new)?;
+    match open_buffered(wrap, new, true, |_| Ok(())) {
         Err(DiskError::Corrupt { .. }) => {
-            Err(io_error("write", new, io::Error::other("the disk has lost what was written to it")))
+            Err(io_error("write", new, io::Error::other("the disk silently lost the written data")))
         }
         read => read.map(drop),
     }
@@ -61,12 +66,12 @@ fn read_back(mount: &Mount, new: &Path) -> Result<(), DiskError> {
 
 /// Overwrites a file with zeros.
 pub(super) fn erase(mut file: &File) -> io::Result<()> {
-    let mut left = file.metadata()?.len();
-    let zeros = vec![0; BLOCK];
-    while left > 0 {
-        let count = usize::try_from(left).unwrap_or(BLOCK).min(BLOCK);
+    let mut remaining = file.metadata()?.len();
+    let zeros = vec![0; ERASE_BLOCK_BYTES];
+    while remaining > 0 {
+        let count = usize::try_from(remaining).unwrap_or(ERASE_BLOCK_BYTES).min(ERASE_BLOCK_BYTES);
         file.write_all(&zeros[..count])?;
-        left -= count as u64;
+        remaining -= count as u64;
     }
     file.sync_all()
 }
@@ -126,10 +131,10 @@ mod tests {
         disk.write(Batch { cluster: Some(b"more".to_vec()), ..Batch::default() }).await.unwrap();
         disk.close().await;
         assert!(!shows(dir.path()));
-        let mut left = Vec::new();
+        let mut remaining = Vec::new();
         let mut reader = old;
-        io::Read::read_to_end(&mut reader, &mut left).unwrap();
-        assert!(!left.is_empty() && left.iter().all(|byte| *byte == 0), "the old file is overwritten");
+        io::Read::read_to_end(&mut reader, &mut remaining).unwrap();
+        assert!(!remaining.is_empty() && remaining.iter().all(|byte| *byte == 0), "the old file is overwritten");
         let (disk, after) = reopened(dir.path());
         disk.close().await;
         let want = Loaded {

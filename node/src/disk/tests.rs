@@ -1,7 +1,7 @@
 //! Tests that acknowledged writes survive, that a damaged store is not altered, and that a full disk works again once
 //! it has space.
 
-mod forgetful;
+mod faulty_disk;
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -145,7 +145,7 @@ async fn a_batch_that_cannot_be_stored_is_refused_alone() {
     let [first, refused, last] = [storing(vec![record(2, 1, b"two")]), unfit, storing(vec![record(3, 1, b"three")])]
         .map(|batch| disk.write(batch));
     let (first, refused, last) = tokio::join!(first, refused, last);
-    assert!(matches!(refused, Err(DiskError::Unfit { .. })), "{refused:?}");
+    assert!(matches!(refused, Err(DiskError::Unstorable { .. })), "{refused:?}");
     first.unwrap();
     last.unwrap();
     disk.close().await;
@@ -184,7 +184,7 @@ async fn permissions_that_are_too_wide_are_narrowed() {
 }
 
 #[test]
-fn places_that_hold_no_store_are_named() {
+fn unusable_paths_are_named_in_the_error() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     std::fs::write(&file, "").unwrap();
@@ -217,8 +217,8 @@ fn refused(dir: &Path) -> DiskError {
 }
 
 /// Opens the store without the thread that owns it.
-fn store_in(dir: &Path) -> Opened {
-    open_store(&medium::plain(), &dir.join(STORE_FILE), false, |_| Ok(())).unwrap().0
+fn store_in(dir: &Path) -> OpenStore {
+    open_store(&file_io::plain(), &dir.join(STORE_FILE), false, |_| Ok(())).unwrap().0
 }
 
 async fn filled(dir: &Path) -> Vec<Record> {
@@ -304,10 +304,10 @@ async fn no_damaged_byte_goes_unnoticed_after_a_crash() {
 }
 
 #[tokio::test]
-async fn a_row_that_is_no_record_is_damage() {
+async fn an_undecodable_row_is_corruption() {
     let dir = tempfile::tempdir().unwrap();
     filled(dir.path()).await;
-    let Opened { database, .. } = store_in(dir.path());
+    let OpenStore { database, .. } = store_in(dir.path());
     layout::set_row(&database, &record(1, 1, b"").key, b"\x01garbage");
     drop(database);
     assert!(matches!(refused(dir.path()), DiskError::Corrupt { .. }));
@@ -317,7 +317,7 @@ async fn a_row_that_is_no_record_is_damage() {
 async fn an_older_layout_is_rewritten() {
     let dir = tempfile::tempdir().unwrap();
     let records = filled(dir.path()).await;
-    let Opened { database, .. } = store_in(dir.path());
+    let OpenStore { database, .. } = store_in(dir.path());
     layout::set_first_layout(&database, &records);
     drop(database);
     let before = std::fs::read(dir.path().join(STORE_FILE)).unwrap();
@@ -339,10 +339,10 @@ async fn no_copy_is_left_of_a_store_whose_keys_are_to_be_encrypted() {
     let mut cluster =
         ClusterObject::first(shoal_protocol::ClusterId(1), NodeId(1), String::new(), Vec::new(), Default::default());
     cluster.settings.auto_lock = true;
-    let body = Some(Value::Cluster(cluster).seal().unwrap());
+    let body = Some(Value::Cluster(cluster).encode().unwrap());
     let records = vec![Record { key: Key::Cluster, body, ..record(1, 1, b"") }];
     reopened(dir.path(), vec![storing(records.clone())]).await;
-    let Opened { database, .. } = store_in(dir.path());
+    let OpenStore { database, .. } = store_in(dir.path());
     layout::set_first_layout(&database, &records);
     drop(database);
     assert_eq!(reopened(dir.path(), Vec::new()).await.records, records);
@@ -370,7 +370,7 @@ async fn the_layout_rises_with_what_is_stored() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         reopened(dir.path(), batches).await;
-        let (_, version) = open_store(&medium::plain(), &dir.path().join(STORE_FILE), false, layout::load).unwrap().1;
+        let (_, version) = open_store(&file_io::plain(), &dir.path().join(STORE_FILE), false, layout::load).unwrap().1;
         assert_eq!(version, want, "{name}");
     }
 }
@@ -379,7 +379,7 @@ async fn the_layout_rises_with_what_is_stored() {
 async fn a_newer_layout_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     filled(dir.path()).await;
-    let Opened { database, .. } = store_in(dir.path());
+    let OpenStore { database, .. } = store_in(dir.path());
     layout::set_version(&database, layout::VERSION + 1);
     drop(database);
     assert!(matches!(refused(dir.path()), DiskError::Newer { version: 5, .. }));
@@ -497,7 +497,7 @@ fn a_full_disk_still_takes_leases_and_what_is_urgent() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
             let (disk, _) = open(dir.path()).unwrap();
-            assert!(disk.refusal().is_none());
+            assert!(disk.space_error().is_none());
             // Fills the disk to the last byte: the store has what it needs in reserve.
             fill(&dir.path().join("ballast"));
             let leases = |epoch: u8| Batch { leases: Some(vec![epoch; 4000]), ..Batch::default() };
@@ -505,16 +505,17 @@ fn a_full_disk_still_takes_leases_and_what_is_urgent() {
             for epoch in 0..100 {
                 // These batches are queued together and may share a transaction. Still, one may fail while the others
                 // succeed.
-                let urgent = Batch { room: Room::Reserve, ..storing(vec![record(2, u64::from(epoch), &[1; 2000])]) };
+                let urgent =
+                    Batch { room: SpaceNeeded::Reserve, ..storing(vec![record(2, u64::from(epoch), &[1; 2000])]) };
                 let (stored, refused, urgent) =
                     tokio::join!(disk.write(leases(epoch)), disk.write(records.clone()), disk.write(urgent));
                 stored.unwrap();
                 urgent.unwrap();
                 assert!(matches!(refused, Err(DiskError::Full { .. })), "{refused:?}");
             }
-            assert!(matches!(disk.refusal(), Some(DiskError::Full { .. })));
+            assert!(matches!(disk.space_error(), Some(DiskError::Full { .. })));
             std::fs::remove_file(dir.path().join("ballast")).unwrap();
-            assert!(disk.refusal().is_none());
+            assert!(disk.space_error().is_none());
             disk.write(records).await.unwrap();
             disk.close().await;
             let (disk, loaded) = open(dir.path()).unwrap();

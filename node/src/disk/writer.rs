@@ -1,12 +1,12 @@
-//! The thread that owns the database. It takes all queued batches, writes them in one transaction with one fsync, and
-//! then answers each.
+//! The writer thread, which owns the database. It does group commits: all queued batches share one transaction and one
+//! fsync.
 //!
 //! After an error the database is opened again with the next batch, so a disk that was full works again once it has
 //! space.
 //!
-//! After a failed write or sync, nothing more is written to the file. Linux takes the pages for written that it failed
-//! to write: it shows them until it needs the memory, and never writes them. A store that goes on would refer to pages
-//! that are not on the disk. So all of it is written to a new file.
+//! After a failed write or sync, the file is abandoned and the store is rewritten into a new one. Linux marks pages as
+//! clean even if writing them failed, and never retries, so later commits could refer to pages that are not on the
+//! disk.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -15,52 +15,55 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 
 use super::failure::{Failure, LastFailure};
-use super::medium::Mount;
-use super::{Batch, DiskError, DiskMetrics, Opened, disk_error, former, guarded, io_error, layout, recall_store};
-use super::{refusal, rewrite};
+use super::file_io::FileWrapper;
+use super::{
+    Batch, DiskError, DiskMetrics, OpenStore, catch_panic, disk_error, io_error, layout, migration_backup,
+    open_buffered,
+};
+use super::{rewrite, space_error};
 
-/// Pause after a failed attempt to write a new file. Until then batches are refused.
-const RENEW_AGAIN_AFTER: Duration = Duration::from_millis(200);
+/// Delay before a failed rewrite is retried. Batches are refused meanwhile.
+const REWRITE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Receives the result of a write.
-type Done = oneshot::Sender<Result<(), DiskError>>;
+type Reply = oneshot::Sender<Result<(), DiskError>>;
 
 #[derive(Debug)]
 pub(super) enum Job {
-    Write(Box<Batch>, Done),
+    Write(Box<Batch>, Reply),
     Close(oneshot::Sender<()>),
 }
 
 /// The state of the thread that owns the database.
 pub(super) struct Writer {
-    mount: Mount,
+    wrap: FileWrapper,
     path: PathBuf,
     /// `None` after a failed write, until the store is opened again.
-    opened: Option<Opened>,
-    /// Set if the file may lack what the system says it has. It is not written any more.
-    doubt: Option<Doubt>,
+    opened: Option<OpenStore>,
+    /// Set if writes to the file may have been lost. The file is not written again.
+    pending_rewrite: Option<PendingRewrite>,
     metrics: DiskMetrics,
     failure: LastFailure,
     _lock: File,
 }
 
-/// A file that is to be replaced.
-struct Doubt {
+/// A rewrite of the store that a disk failure has made necessary.
+struct PendingRewrite {
     failure: Failure,
-    /// The last attempt to replace it, with its error.
-    tried: Option<(Instant, DiskError)>,
+    /// The time and error of the last attempt.
+    last_attempt: Option<(Instant, DiskError)>,
 }
 
 impl Writer {
     pub(super) fn new(
-        mount: Mount,
+        wrap: FileWrapper,
         path: PathBuf,
-        opened: Opened,
+        opened: OpenStore,
         metrics: DiskMetrics,
         failure: LastFailure,
         lock: File,
     ) -> Self {
-        Self { mount, path, opened: Some(opened), doubt: None, metrics, failure, _lock: lock }
+        Self { wrap, path, opened: Some(opened), pending_rewrite: None, metrics, failure, _lock: lock }
     }
 
     pub(super) fn run(mut self, mut queue: mpsc::Receiver<Job>) {
@@ -70,31 +73,32 @@ impl Writer {
             let mut next = Some(first);
             while let Some(job) = next {
                 match job {
-                    Job::Write(batch, done) => batches.push((batch, done)),
-                    Job::Close(done) => {
-                        close = Some(done);
+                    Job::Write(batch, reply) => batches.push((batch, reply)),
+                    Job::Close(reply) => {
+                        close = Some(reply);
                         break;
                     }
                 }
                 next = queue.try_recv().ok();
             }
-            self.answer(batches);
-            if let Some(done) = close {
+            self.write_and_reply(batches);
+            if let Some(reply) = close {
                 drop(self);
-                let _ = done.send(());
+                let _ = reply.send(());
                 return;
             }
         }
     }
 
-    fn answer(&mut self, batches: Vec<(Box<Batch>, Done)>) {
+    fn write_and_reply(&mut self, batches: Vec<(Box<Batch>, Reply)>) {
         let together = self.write(batches.iter().map(|(batch, _)| &**batch));
         // A batch that is refused because of its records must not make others fail, such as those with leases.
-        let alone = matches!(together, Err(DiskError::Unfit { .. } | DiskError::Full { .. })) && batches.len() > 1;
-        for (batch, done) in batches {
-            let result = if alone { self.write(std::iter::once(&*batch)) } else { together.clone() };
+        let retry_separately =
+            matches!(together, Err(DiskError::Unstorable { .. } | DiskError::Full { .. })) && batches.len() > 1;
+        for (batch, reply) in batches {
+            let result = if retry_separately { self.write(std::iter::once(&*batch)) } else { together.clone() };
             // An error means that the caller does not wait for the result any more.
-            let _ = done.send(result);
+            let _ = reply.send(result);
         }
     }
 
@@ -103,26 +107,26 @@ impl Writer {
         if batches.is_empty() {
             return Ok(());
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let result = self.commit(&batches);
-        self.metrics.record_commit(began.elapsed(), result.is_ok());
+        self.metrics.record_commit(started.elapsed(), result.is_ok());
         result
     }
 
     fn commit(&mut self, batches: &[&Batch]) -> Result<(), DiskError> {
-        if batches.iter().any(|batch| batch.room.is_lacking(!batch.records.is_empty()))
-            && let Some(refusal) = refusal(&self.path)
+        if batches.iter().any(|batch| batch.room.is_refused_when_full(!batch.records.is_empty()))
+            && let Some(refusal) = space_error(&self.path)
         {
             return Err(refusal);
         }
-        if self.doubt.is_none() {
+        if self.pending_rewrite.is_none() {
             let result = self.store(batches);
-            // What has just failed may work in a new file.
-            if result.is_ok() || self.doubt.is_none() {
+            // After a disk failure, the same batches may succeed in a new file.
+            if result.is_ok() || self.pending_rewrite.is_none() {
                 return result;
             }
         }
-        self.renew(batches)
+        self.rewrite(batches)
     }
 
     /// Writes batches to the present file.
@@ -133,77 +137,77 @@ impl Writer {
         };
         if batches.iter().any(|batch| batch.scrub) {
             // The next batch opens the new file.
-            rewrite::rewrite(&self.mount, &self.path, opened.database, batches)?;
-        } else if let Err(error) = guarded(|| layout::commit(&opened.database, batches.iter().copied())) {
+            rewrite::rewrite(&self.wrap, &self.path, opened.database, batches)?;
+        } else if let Err(error) = catch_panic(|| layout::commit(&opened.database, batches.iter().copied())) {
             let error = disk_error(&self.path, error);
-            self.release(opened, &error);
+            self.close_after_error(opened, &error);
             return Err(error);
         } else {
             self.opened = Some(opened);
         }
-        self.end_former(batches);
+        self.remove_stale_backup(batches);
         Ok(())
     }
 
     /// Opens the present file again.
-    fn open(&mut self) -> Result<Opened, DiskError> {
-        let (opened, ()) =
-            recall_store(&self.mount, &self.path, false, |_| Ok(())).inspect_err(|error| self.doubt(error))?;
-        if let Err(source) = opened.backend.perform() {
+    fn open(&mut self) -> Result<OpenStore, DiskError> {
+        let (opened, ()) = open_buffered(&self.wrap, &self.path, false, |_| Ok(()))
+            .inspect_err(|error| self.schedule_rewrite(error))?;
+        if let Err(source) = opened.backend.replay() {
             let error = io_error("write", &self.path, source);
-            self.release(opened, &error);
+            self.close_after_error(opened, &error);
             return Err(error);
         }
         Ok(opened)
     }
 
     /// Writes the whole store, changed by `batches`, to a new file.
-    fn renew(&mut self, batches: &[&Batch]) -> Result<(), DiskError> {
-        let Some(Doubt { failure, tried }) = &mut self.doubt else { return Ok(()) };
-        if let Some((_, error)) = tried.as_ref().filter(|(at, _)| at.elapsed() < RENEW_AGAIN_AFTER) {
+    fn rewrite(&mut self, batches: &[&Batch]) -> Result<(), DiskError> {
+        let Some(PendingRewrite { failure, last_attempt }) = &mut self.pending_rewrite else { return Ok(()) };
+        if let Some((_, error)) = last_attempt.as_ref().filter(|(at, _)| at.elapsed() < REWRITE_RETRY_DELAY) {
             return Err(error.clone());
         }
-        let noted = Batch { failure: Some(failure.clone()), ..Batch::default() };
-        let batches: Vec<&Batch> = batches.iter().copied().chain([&noted]).collect();
-        let renewed = recall_store(&self.mount, &self.path, true, |_| Ok(()))
-            .and_then(|(opened, ())| rewrite::rewrite(&self.mount, &self.path, opened.database, &batches));
-        match renewed {
+        let failure_batch = Batch { failure: Some(failure.clone()), ..Batch::default() };
+        let batches: Vec<&Batch> = batches.iter().copied().chain([&failure_batch]).collect();
+        let rewritten = open_buffered(&self.wrap, &self.path, true, |_| Ok(()))
+            .and_then(|(opened, ())| rewrite::rewrite(&self.wrap, &self.path, opened.database, &batches));
+        match rewritten {
             Ok(()) => {
                 tracing::warn!(store = %self.path.display(), "the disk had failed; the store was written to a new file");
-                self.doubt = None;
-                self.end_former(&batches);
+                self.pending_rewrite = None;
+                self.remove_stale_backup(&batches);
                 Ok(())
             }
             Err(error) => {
-                *tried = Some((Instant::now(), error.clone()));
+                *last_attempt = Some((Instant::now(), error.clone()));
                 Err(error)
             }
         }
     }
 
     /// Closes the database after an error, and decides whether its file may be used again.
-    fn release(&mut self, Opened { database, backend }: Opened, error: &DiskError) {
-        // This may write, and so fail, too.
+    fn close_after_error(&mut self, OpenStore { database, backend }: OpenStore, error: &DiskError) {
+        // Closing the database writes to the file, so it may fail too.
         drop(database);
-        if backend.is_doubtful() {
-            self.doubt(error);
+        if backend.may_have_lost_writes() {
+            self.schedule_rewrite(error);
         }
     }
 
-    /// Notes that the file may lack what was written to it.
-    fn doubt(&mut self, error: &DiskError) {
-        if self.doubt.is_none() {
-            tracing::error!(%error, "the disk has failed; everything is written to a new file");
+    /// Records a disk failure, so that the next commit rewrites the store.
+    fn schedule_rewrite(&mut self, error: &DiskError) {
+        if self.pending_rewrite.is_none() {
+            tracing::error!(%error, "the disk has failed; rewriting the store into a new file");
             let failure = Failure::now(error);
             self.failure.set(Some(failure.clone()));
-            self.doubt = Some(Doubt { failure, tried: None });
+            self.pending_rewrite = Some(PendingRewrite { failure, last_attempt: None });
         }
     }
 
-    /// Removes the copy of the store from before an upgrade, if nobody should open that any more.
-    fn end_former(&self, batches: &[&Batch]) {
-        if batches.iter().any(|batch| batch.ends_former()) {
-            former::remove(&self.path);
+    /// Deletes the migration backup if one of the batches invalidates it.
+    fn remove_stale_backup(&self, batches: &[&Batch]) {
+        if batches.iter().any(|batch| batch.invalidates_backup()) {
+            migration_backup::remove(&self.path);
         }
     }
 }

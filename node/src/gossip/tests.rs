@@ -1,7 +1,8 @@
 //! Tests with several gossips in one process, whose messages go through channels instead of links.
 
 use super::*;
-use std::sync::{Arc, Mutex};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use tokio::time::timeout;
 
 const DEADLINE: Duration = INTERVAL.saturating_mul(3);
@@ -23,21 +24,21 @@ impl Net {
             seeds: seeds.iter().copied().map(address).collect(),
         };
         let gossip = Gossip::spawn(config, outbound, sender).await.unwrap();
-        self.0.lock().unwrap().insert(address(port), gossip.clone());
+        self.0.lock().insert(address(port), gossip.clone());
         let net = self.clone();
         tokio::spawn(async move {
             while let Some((to, bytes)) = frames.recv().await {
-                if let Some(receiver) = net.0.lock().unwrap().get(&to) {
-                    receiver.received(address(port), bytes);
+                if let Some(receiver) = net.0.lock().get(&to) {
+                    receiver.receive(address(port), bytes);
                 }
             }
         });
-        seeds.iter().for_each(|seed| gossip.meet(address(*seed)));
+        seeds.iter().for_each(|seed| gossip.gossip_with(address(*seed)));
         TestGossip { gossip, known }
     }
 
     fn unplug(&self, port: u16) {
-        self.0.lock().unwrap().remove(&([127, 0, 0, 1], port).into());
+        self.0.lock().remove(&([127, 0, 0, 1], port).into());
     }
 }
 
@@ -53,7 +54,7 @@ impl TestGossip {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_hear_of_each_other() {
+async fn addresses_spread_to_all_nodes() {
     let net = Net::default();
     let mut first = net.node(1, 1, 7001, &[]).await;
     let mut others = Vec::new();
@@ -67,7 +68,7 @@ async fn nodes_hear_of_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_back_elsewhere_is_heard_of_with_its_new_address() {
+async fn the_new_address_of_a_restarted_node_spreads() {
     let net = Net::default();
     let mut first = net.node(1, 1, 7011, &[]).await;
     let second = net.node(2, 1, 7013, &[7011]).await;
@@ -86,10 +87,10 @@ async fn garbage_does_not_stop_gossip() {
     let net = Net::default();
     let mut first = net.node(1, 1, 7031, &[]).await;
     for bytes in [vec![], vec![0xff; 10], vec![0; 70_000], vec![1; 60_000]] {
-        first.gossip.received(([127, 0, 0, 1], 7032).into(), bytes);
+        first.gossip.receive(([127, 0, 0, 1], 7032).into(), bytes);
     }
     // There is no seed, so they find each other only because of `meet`.
     let second = net.node(2, 1, 7032, &[]).await;
-    second.gossip.meet(([127, 0, 0, 1], 7031).into());
+    second.gossip.gossip_with(([127, 0, 0, 1], 7031).into());
     first.wait("the second node", |known| known.contains_key(&NodeId(2))).await;
 }

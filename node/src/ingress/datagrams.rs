@@ -1,4 +1,4 @@
-//! Carries datagrams between a node and a task: over a socket on the task's own node, over a stream from other nodes.
+//! Sends UDP datagrams to and from a task: over a socket on the task's node, and over a tunnel stream from other nodes.
 //!
 //! A stream begins like a tunnel, with a request for a task and port and the answer. After that, each datagram is
 //! preceded by its length in two bytes, big-endian. A stream carries one flow. It ends when the near node ends the
@@ -36,12 +36,12 @@ pub(super) fn connect(task: SocketAddr, source: Option<SocketAddr>) -> io::Resul
     let family = if task.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)?;
-    source.map_or(Ok(()), |source| relay::borrow(&socket, source))?;
+    source.map_or(Ok(()), |source| relay::bind_transparent(&socket, source))?;
     rustix::net::connect(&socket, &task)?;
     UdpSocket::from_std(socket.into())
 }
 
-/// Sends a datagram to a task. Returns false if there was no room for it. An error means that the task does not listen,
+/// Sends a datagram to a task. Returns false if the kernel dropped it. An error means that the task does not listen,
 /// which the kernel learns from earlier datagrams.
 pub(super) fn send(socket: &UdpSocket, datagram: &[u8]) -> io::Result<bool> {
     // tokio's own call sends nothing on a socket that the runtime has not polled yet.
@@ -94,7 +94,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     mut stream: S,
     resolve: impl Fn(TaskId, u16) -> Option<SocketAddr>,
 ) -> Result<(), TunnelError> {
-    let Some(address) = tunnel::asked_for(&mut stream, resolve).await? else {
+    let Some(address) = tunnel::read_request(&mut stream, resolve).await? else {
         return tunnel::refuse(&mut stream, Refusal::NoSuchTask).await;
     };
     let Ok(task) = connect(address, None) else {
@@ -102,13 +102,13 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     };
     tunnel::confirm(&mut stream).await?;
     let (mut from_near, mut to_near) = tokio::io::split(stream);
-    let forth = async {
+    let to_task = async {
         while let Some(datagram) = read(&mut from_near).await? {
             send(&task, &datagram)?;
         }
         Ok(())
     };
-    let back = async {
+    let from_task = async {
         loop {
             let datagram = receive(&task).await?;
             if let Some(frame) = frame(&datagram) {
@@ -119,8 +119,8 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     };
     // The direction that ends first ends the flow and its stream.
     tokio::select! {
-        result = forth => result,
-        result = back => result,
+        result = to_task => result,
+        result = from_task => result,
     }
 }
 
@@ -131,6 +131,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
+    use crate::ingress::tests::reserve_port;
 
     #[tokio::test]
     async fn datagrams_keep_their_bounds_on_a_stream() {
@@ -151,7 +152,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_task_that_does_not_listen_is_noticed() {
-        let gone = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let gone = SocketAddr::from(([127, 0, 0, 1], reserve_port()));
         let socket = connect(gone, None).unwrap();
         assert!(send(&socket, b"anybody?").unwrap());
         let error = timeout(Duration::from_secs(20), receive(&socket)).await.unwrap().unwrap_err();

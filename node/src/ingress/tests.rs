@@ -1,8 +1,8 @@
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use shoal_control::proxy;
+use parking_lot::Mutex;
+use shoal_control::proxy_protocol;
 use shoal_protocol::spec::ProxyVersion;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -10,17 +10,20 @@ use tokio::time::{Instant, timeout};
 
 use super::*;
 
-mod counted;
+mod fairness;
 mod forwarders;
+mod ipv6;
 mod limit;
-mod shares;
+mod metrics;
+mod ports;
 mod udp;
-mod v6;
+
+pub(super) use ports::reserve_port;
 
 const HERE: NodeId = NodeId(1);
 const THERE: NodeId = NodeId(2);
 const LOCALHOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Carries tunnels to the other ingresses of this process.
 #[derive(Default)]
@@ -29,7 +32,7 @@ struct Nodes(Mutex<BTreeMap<NodeId, IngressHandle>>);
 #[async_trait]
 impl Tunnels for Nodes {
     async fn open(&self, node: NodeId) -> io::Result<Box<dyn TunnelStream>> {
-        let far = self.0.lock().unwrap().get(&node).cloned();
+        let far = self.0.lock().get(&node).cloned();
         let Some(far) = far else {
             // A failed node does not answer, and no error is reported either.
             return std::future::pending().await;
@@ -40,7 +43,7 @@ impl Tunnels for Nodes {
     }
 
     async fn open_datagrams(&self, node: NodeId) -> io::Result<Box<dyn TunnelStream>> {
-        let far = self.0.lock().unwrap().get(&node).cloned();
+        let far = self.0.lock().get(&node).cloned();
         let Some(far) = far else { return std::future::pending().await };
         let (near_end, far_end) = tokio::io::duplex(1 << 16);
         tokio::spawn(async move { far.serve_datagrams(far_end).await });
@@ -57,11 +60,11 @@ fn config(node: NodeId, connections_max: usize) -> IngressConfig {
         flows_max: FLOWS_MAX,
         seed: 1,
         clock: Arc::new(move || Time(u64::try_from(start.elapsed().as_millis()).unwrap())),
-        serving: Arc::default(),
+        tracker: Arc::default(),
         metrics: Arc::default(),
-        forwarders: Forwarders::here(),
+        forwarders: Forwarders::on_current_runtime(),
         links: Handle::current(),
-        containers: None,
+        transparent_subnet: None,
     }
 }
 
@@ -70,7 +73,7 @@ fn two_nodes() -> (IngressHandle, IngressHandle) {
     let nodes = Arc::new(Nodes::default());
     let near = Ingress::spawn(config(HERE, CONNECTIONS_MAX), nodes.clone());
     let far = Ingress::spawn(config(THERE, CONNECTIONS_MAX), nodes.clone());
-    nodes.0.lock().unwrap().insert(THERE, far.clone());
+    nodes.0.lock().insert(THERE, far.clone());
     (near, far)
 }
 
@@ -91,7 +94,7 @@ impl EchoTask {
     }
 
     async fn start_at(address: IpAddr, name: u8) -> Self {
-        let listener = TcpListener::bind((address, 0)).await.unwrap();
+        let listener = TcpListener::bind((address, reserve_port())).await.unwrap();
         let address = listener.local_addr().unwrap();
         let served = Arc::new(AtomicUsize::new(0));
         let count = served.clone();
@@ -137,15 +140,11 @@ fn backend(node: NodeId, address: SocketAddr) -> Backend {
 
 fn route(backends: &[(u128, NodeId, SocketAddr)]) -> Route {
     let backends = backends.iter().map(|&(task, node, address)| (TaskId(task), backend(node, address))).collect();
-    Route { service: ServiceId(5), settings: PortSettings::default(), backends, is_awaited: true }
+    Route { service: ServiceId(5), settings: PortSettings::default(), backends, expects_backends: true }
 }
 
 fn tcp(port: u16) -> PublishedPort {
     PublishedPort::tcp(port)
-}
-
-async fn free_port() -> u16 {
-    TcpListener::bind((LOCALHOST, 0)).await.unwrap().local_addr().unwrap().port()
 }
 
 async fn publish(ingress: &IngressHandle, port: u16, backends: &[(u128, NodeId, SocketAddr)]) {
@@ -159,7 +158,7 @@ async fn wait_for<F: Future<Output = bool>>(what: &str, condition: impl Fn() -> 
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("waited in vain for {what}"));
+    timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("waited in vain for {what}"));
 }
 
 /// Connects and returns the name of the task that answered.
@@ -169,7 +168,7 @@ async fn connect(port: u16) -> io::Result<(TcpStream, u8)> {
         let name = stream.read_u8().await?;
         Ok((stream, name))
     };
-    timeout(PATIENCE, connect).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    timeout(TIMEOUT, connect).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 async fn connect_when_open(port: u16) -> (TcpStream, u8) {
@@ -177,7 +176,7 @@ async fn connect_when_open(port: u16) -> (TcpStream, u8) {
     loop {
         match connect(port).await {
             Ok(connected) => return connected,
-            Err(error) => assert!(start.elapsed() < PATIENCE, "{error}"),
+            Err(error) => assert!(start.elapsed() < TIMEOUT, "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -194,7 +193,7 @@ async fn echo(stream: &mut TcpStream, text: &[u8]) {
 async fn both_local_and_remote_tasks_are_reached() {
     let a = EchoTask::start(b'a').await;
     let b = EchoTask::start(b'b').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let (near, far) = two_nodes();
     let backends = [(1, HERE, a.address), (2, THERE, b.address)];
     // The far node uses the same loopback address, so its listener finds the port taken. Only its route table matters
@@ -216,7 +215,7 @@ async fn both_local_and_remote_tasks_are_reached() {
 async fn a_tunnel_reaches_only_published_ports_of_local_tasks() {
     let task = EchoTask::start(b'a').await;
     let other = EchoTask::start(b'b').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let far = ingress();
     publish(&far, port, &[(1, HERE, task.address), (2, THERE, other.address)]).await;
     for (id, container_port, want) in [
@@ -230,7 +229,7 @@ async fn a_tunnel_reaches_only_published_ports_of_local_tasks() {
         tokio::spawn(async move { far.serve_tunnel(far_end, std::future::pending()).await });
         let got = match tunnel::request(&mut near_end, TaskId(id), container_port).await {
             Ok(()) => None,
-            Err(TunnelError::Answered(refusal)) => Some(refusal),
+            Err(TunnelError::Refused(refusal)) => Some(refusal),
             Err(error) => panic!("{error}"),
         };
         assert_eq!(got, want, "task {id}");
@@ -239,9 +238,9 @@ async fn a_tunnel_reaches_only_published_ports_of_local_tasks() {
 }
 
 #[tokio::test]
-async fn a_dead_task_behind_a_tunnel_is_an_answer_not_a_connection() {
+async fn a_tunnel_to_a_dead_task_is_refused() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let far = ingress();
     let address = task.address;
     publish(&far, port, &[(1, HERE, address)]).await;
@@ -249,14 +248,14 @@ async fn a_dead_task_behind_a_tunnel_is_an_answer_not_a_connection() {
     let (mut near_end, far_end) = tokio::io::duplex(1024);
     tokio::spawn(async move { far.serve_tunnel(far_end, std::future::pending()).await });
     let result = tunnel::request(&mut near_end, TaskId(1), address.port()).await;
-    assert!(matches!(result, Err(TunnelError::Answered(tunnel::Refusal::Refused))), "{result:?}");
+    assert!(matches!(result, Err(TunnelError::Refused(tunnel::Refusal::Refused))), "{result:?}");
 }
 
 #[tokio::test]
 async fn no_request_fails_when_a_task_dies() {
     let a = EchoTask::start(b'a').await;
     let b = EchoTask::start(b'b').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, a.address), (2, HERE, b.address)]).await;
     a.kill().await;
@@ -273,7 +272,7 @@ async fn no_request_fails_when_a_task_dies() {
 async fn a_task_that_is_about_to_be_stopped_gets_no_connection_from_anywhere() {
     let a = EchoTask::start(b'a').await;
     let b = EchoTask::start(b'b').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let (near, far) = two_nodes();
     // Both route tables still list the task that is about to be stopped.
     let backends = [(1, THERE, a.address), (2, HERE, b.address)];
@@ -285,8 +284,8 @@ async fn a_task_that_is_about_to_be_stopped_gets_no_connection_from_anywhere() {
             break stream;
         }
     };
-    let retired = far.serving().retire(TaskId(1), Duration::ZERO).await;
-    assert!(retired.left >= 1, "the connection that it has is counted");
+    let retired = far.tracker().drain(TaskId(1), Duration::ZERO).await;
+    assert!(retired.remaining >= 1, "the connection that it has is counted");
     let begun = a.served.load(Ordering::SeqCst);
     for _ in 0..50 {
         assert_eq!(connect(port).await.unwrap().1, b'b');
@@ -294,18 +293,18 @@ async fn a_task_that_is_about_to_be_stopped_gets_no_connection_from_anywhere() {
     assert_eq!(a.served.load(Ordering::SeqCst), begun);
     echo(&mut open, b"and it goes on").await;
     drop(open);
-    assert_eq!(far.serving().retire(TaskId(1), PATIENCE).await.left, 0);
+    assert_eq!(far.tracker().drain(TaskId(1), TIMEOUT).await.remaining, 0);
     // The same on the node where the task runs.
     let (stream, _) = connect(port).await.unwrap();
-    assert!(near.serving().retire(TaskId(2), Duration::ZERO).await.left >= 1);
+    assert!(near.tracker().drain(TaskId(2), Duration::ZERO).await.remaining >= 1);
     drop(stream);
-    assert_eq!(near.serving().retire(TaskId(2), PATIENCE).await.left, 0);
+    assert_eq!(near.tracker().drain(TaskId(2), TIMEOUT).await.remaining, 0);
 }
 
 #[tokio::test]
 async fn stalled_tasks_and_silent_nodes_are_passed_over() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let (stalled, _queue) = blackhole();
     let ingress = ingress();
     let gone = SocketAddr::new(LOCALHOST, 1);
@@ -322,7 +321,7 @@ async fn stalled_tasks_and_silent_nodes_are_passed_over() {
 async fn suspect_tasks_are_used_when_no_other_is_left() {
     let a = EchoTask::start(b'a').await;
     let b = EchoTask::start(b'b').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     let mut route = route(&[(1, HERE, a.address), (2, HERE, b.address)]);
     route.backends.get_mut(&TaskId(1)).unwrap().suspect = true;
@@ -338,7 +337,7 @@ async fn suspect_tasks_are_used_when_no_other_is_left() {
 #[tokio::test]
 async fn a_client_without_backends_is_reset_and_one_that_waits_is_served() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     publish(&ingress, port, &[]).await;
     let error = connect(port).await.unwrap_err();
@@ -351,19 +350,20 @@ async fn a_client_without_backends_is_reset_and_one_that_waits_is_served() {
 
 #[tokio::test]
 async fn a_client_that_nobody_will_serve_is_not_kept_waiting() {
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
-    let nobody = Route { is_awaited: false, ..route(&[]) };
+    let nobody = Route { expects_backends: false, ..route(&[]) };
     ingress.apply(BTreeMap::from([(tcp(port), nobody)]), BTreeMap::new());
     wait_for("port open", || async { TcpStream::connect((LOCALHOST, port)).await.is_ok() }).await;
-    let refused = tokio::time::timeout(forward::CONNECT_WAIT / 2, connect(port)).await.expect("it waits for nothing");
+    let refused =
+        tokio::time::timeout(forward::CONNECT_TIMEOUT / 2, connect(port)).await.expect("it waits for nothing");
     assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
 }
 
 #[tokio::test]
-async fn either_side_may_end_first() {
+async fn either_side_may_half_close_first() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let (near, far) = two_nodes();
     far.apply(BTreeMap::from([(tcp(port), route(&[(1, THERE, task.address)]))]), BTreeMap::new());
     for node in [HERE, THERE] {
@@ -373,7 +373,7 @@ async fn either_side_may_end_first() {
         stream.write_all(b"last words").await.unwrap();
         stream.shutdown().await.unwrap();
         let mut rest = Vec::new();
-        timeout(PATIENCE, stream.read_to_end(&mut rest)).await.unwrap().unwrap();
+        timeout(TIMEOUT, stream.read_to_end(&mut rest)).await.unwrap().unwrap();
         assert_eq!(rest, b"last wordsbye", "{nodes}");
     }
     wait_for("connections to end", || async { near.metrics().all.open.get() == 0 }).await;
@@ -383,7 +383,7 @@ async fn either_side_may_end_first() {
 async fn a_broken_task_connection_is_a_reset_not_an_end() {
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, address)]).await;
     // Waiting for the port may have made any number of earlier connections.
@@ -397,18 +397,18 @@ async fn a_broken_task_connection_is_a_reset_not_an_end() {
     });
     let mut stream = TcpStream::connect((LOCALHOST, port)).await.unwrap();
     stream.write_u8(1).await.unwrap();
-    let result = timeout(PATIENCE, stream.read_u8()).await.unwrap();
+    let result = timeout(TIMEOUT, stream.read_u8()).await.unwrap();
     assert_eq!(result.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     assert_eq!(ingress.metrics().all.given_up.get(), 0);
     server.abort();
 }
 
 #[tokio::test]
-async fn bulk_arrives_whole_and_a_slow_reader_stops_the_writer() {
+async fn bulk_data_arrives_intact_with_backpressure() {
     const BYTES: usize = 64 << 20;
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     let sent = Arc::new(AtomicUsize::new(0));
     let count = sent.clone();
@@ -441,7 +441,7 @@ async fn bulk_arrives_whole_and_a_slow_reader_stops_the_writer() {
     .await;
     assert!(sent.load(Ordering::SeqCst) < BYTES / 2);
     let mut all = Vec::with_capacity(BYTES);
-    timeout(PATIENCE, stream.read_to_end(&mut all)).await.unwrap().unwrap();
+    timeout(TIMEOUT, stream.read_to_end(&mut all)).await.unwrap().unwrap();
     assert_eq!(all.len(), BYTES);
     assert!(all.iter().all(|byte| *byte == 7));
 }
@@ -465,7 +465,7 @@ async fn read_header(bytes: usize) -> SocketAddr {
 
 #[tokio::test]
 async fn a_task_gets_the_address_of_its_client_on_request() {
-    let port = free_port().await;
+    let port = reserve_port();
     let (near, far) = two_nodes();
     for (node, version) in
         [(HERE, ProxyVersion::V1), (HERE, ProxyVersion::V2), (THERE, ProxyVersion::V1), (THERE, ProxyVersion::V2)]
@@ -473,7 +473,7 @@ async fn a_task_gets_the_address_of_its_client_on_request() {
         publish(&near, port, &[]).await;
         let client = TcpSocket::new_v4().unwrap();
         client.bind(SocketAddr::new(LOCALHOST, 0)).unwrap();
-        let want = proxy::header(version, client.local_addr().unwrap(), SocketAddr::new(LOCALHOST, port));
+        let want = proxy_protocol::header(version, client.local_addr().unwrap(), SocketAddr::new(LOCALHOST, port));
         let settings = PortSettings { proxy: Some(version), ..PortSettings::default() };
         let route = Route { settings, ..route(&[(1, node, read_header(want.len()).await)]) };
         far.apply(BTreeMap::from([(tcp(port), route.clone())]), BTreeMap::new());
@@ -482,16 +482,16 @@ async fn a_task_gets_the_address_of_its_client_on_request() {
         let mut stream = client.connect(SocketAddr::new(LOCALHOST, port)).await.unwrap();
         stream.write_all(b"!").await.unwrap();
         let mut got = vec![0; want.len() + 1];
-        timeout(PATIENCE, stream.read_exact(&mut got)).await.unwrap().unwrap();
+        timeout(TIMEOUT, stream.read_exact(&mut got)).await.unwrap().unwrap();
         assert_eq!(got, [&want[..], b"!"].concat(), "{version:?} on {node}");
     }
 }
 
 #[tokio::test]
-async fn changing_the_table_keeps_connections_and_draws_no_new_ones_to_what_left() {
+async fn a_removed_backend_keeps_its_connections_and_gets_no_new_ones() {
     let a = EchoTask::start(b'a').await;
     let b = EchoTask::start(b'b').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, a.address)]).await;
     let (mut old, _) = connect(port).await.unwrap();
@@ -514,7 +514,7 @@ async fn changing_the_table_keeps_connections_and_draws_no_new_ones_to_what_left
 async fn the_table_may_change_under_load() {
     let a = EchoTask::start(b'a').await;
     let b = EchoTask::start(b'b').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     let all = [(1, HERE, a.address), (2, HERE, b.address)];
     publish(&ingress, port, &all).await;
@@ -545,7 +545,7 @@ async fn the_table_may_change_under_load() {
 #[tokio::test]
 async fn connections_beyond_the_bound_wait() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = Ingress::spawn(config(HERE, 2), Arc::<Nodes>::default());
     publish(&ingress, port, &[(1, HERE, task.address)]).await;
     wait_for("probe to end", || async { ingress.metrics().all.open.get() == 0 }).await;
@@ -563,23 +563,23 @@ async fn connections_beyond_the_bound_wait() {
 async fn a_taken_port_is_reported_and_opened_once_it_is_free() {
     let task = EchoTask::start(b'a').await;
     let ingress = ingress();
-    let squatter = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
+    let squatter = TcpListener::bind((LOCALHOST, reserve_port())).await.unwrap();
     let port = squatter.local_addr().unwrap().port();
     ingress.apply(BTreeMap::from([(tcp(port), route(&[(1, HERE, task.address)]))]), BTreeMap::new());
     let mut errors = ingress.port_errors();
-    let reported = timeout(PATIENCE, errors.wait_for(|errors| errors.contains_key(&tcp(port)))).await.unwrap().unwrap()
+    let reported = timeout(TIMEOUT, errors.wait_for(|errors| errors.contains_key(&tcp(port)))).await.unwrap().unwrap()
         [&tcp(port)]
         .clone();
     assert!(reported.contains("in use"), "{reported}");
     drop(squatter);
-    timeout(PATIENCE, errors.wait_for(BTreeMap::is_empty)).await.unwrap().unwrap();
+    timeout(TIMEOUT, errors.wait_for(BTreeMap::is_empty)).await.unwrap().unwrap();
     assert_eq!(connect(port).await.unwrap().1, b'a');
 }
 
 #[tokio::test]
 async fn a_port_is_opened_on_the_address_of_its_service_alone() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let config = IngressConfig { publish_addr: None, ..config(HERE, CONNECTIONS_MAX) };
     let ingress = Ingress::spawn(config, Arc::<Nodes>::default());
     let on = |address: &str| Route {
@@ -599,7 +599,7 @@ async fn a_port_is_opened_on_the_address_of_its_service_alone() {
     assert!(!answers("127.0.0.7").await);
     let mut errors = ingress.port_errors();
     apply("192.0.2.1"); // TEST-NET-1, which no machine has
-    let reported = timeout(PATIENCE, errors.wait_for(|errors| !errors.is_empty())).await.unwrap().unwrap().clone();
+    let reported = timeout(TIMEOUT, errors.wait_for(|errors| !errors.is_empty())).await.unwrap().unwrap().clone();
     assert!(reported[&tcp(port)].contains("192.0.2.1: "), "{reported:?}");
     apply("127.0.0.7");
     wait_for("the first address again", || answers("127.0.0.7")).await;
@@ -618,7 +618,7 @@ fn a_node_that_publishes_on_one_address_opens_no_other() {
         (Some("10.0.0.1"), Some("10.0.0.2"), Err(())),
         (Some("10.0.0.1"), Some("0.0.0.0"), Err(())),
     ] {
-        let got = listener::address(own.map(ip), wanted.map(ip)).map_err(drop);
+        let got = listener::listen_address(own.map(ip), wanted.map(ip)).map_err(drop);
         assert_eq!(got, want.map(|address: Option<&str>| address.map(ip)), "{own:?} {wanted:?}");
     }
 }
@@ -626,7 +626,7 @@ fn a_node_that_publishes_on_one_address_opens_no_other() {
 #[tokio::test]
 async fn a_host_port_leads_to_the_local_task_alone() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     ingress.apply(BTreeMap::new(), BTreeMap::from([(tcp(port), task.address)]));
     wait_for("host port", || async { connect(port).await.is_ok() }).await;
@@ -634,7 +634,7 @@ async fn a_host_port_leads_to_the_local_task_alone() {
     let far = ingress.clone();
     tokio::spawn(async move { far.serve_tunnel(far_end, std::future::pending()).await });
     let result = tunnel::request(&mut near_end, TaskId::default(), task.address.port()).await;
-    assert!(matches!(result, Err(TunnelError::Answered(tunnel::Refusal::NoSuchTask))));
+    assert!(matches!(result, Err(TunnelError::Refused(tunnel::Refusal::NoSuchTask))));
     ingress.apply(BTreeMap::new(), BTreeMap::new());
     wait_for("port closed", || async { TcpStream::connect((LOCALHOST, port)).await.is_err() }).await;
 }
@@ -642,7 +642,7 @@ async fn a_host_port_leads_to_the_local_task_alone() {
 #[tokio::test]
 async fn ports_close_with_the_last_handle() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, task.address)]).await;
     drop(ingress);

@@ -1,4 +1,5 @@
-//! The first messages on a tunnel between two nodes: the requested task and port, and whether the task was reached.
+//! The handshake of a tunnel between two nodes. The near node, which has the client, requests a task and port. The far
+//! node, which runs the task, replies whether it has connected.
 //!
 //! A tunnel counts as connected only once the far node has connected to the task. Until then the near node can try
 //! another backend. Both messages are `protocol::codec` frames after two bytes of length.
@@ -21,10 +22,10 @@ use crate::connection_tracker::Connection;
 const MESSAGE_BYTES_MAX: usize = 64;
 
 /// Timeout for the near node's request, after which the stream is dropped.
-const REQUEST_WAIT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for connecting to the task, after which the near node gets [`Refusal::TimedOut`].
-const TASK_CONNECT_WAIT: Duration = Duration::from_secs(2);
+const TASK_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The first message, from the near node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,13 +64,13 @@ pub enum Refusal {
 pub enum TunnelError {
     /// The far node did not connect. On the far node itself: the refusal that it sent.
     #[error("tunnel was not connected: {0}")]
-    Answered(Refusal),
+    Refused(Refusal),
     /// The other node sent something that is not a tunnel message.
     #[error("malformed tunnel message")]
     Malformed(#[from] CodecError),
     /// The near node did not send its request in time.
     #[error("tunnel request did not arrive in time")]
-    Silent,
+    TimedOut,
     /// The stream or the connection to the task failed.
     #[error("tunnel broke")]
     Io(#[from] io::Error),
@@ -83,7 +84,7 @@ where
     send(stream, &Request { task, port }).await?;
     match receive(stream).await? {
         Reply::Connected => Ok(()),
-        Reply::NotConnected(refusal) => Err(TunnelError::Answered(refusal)),
+        Reply::NotConnected(refusal) => Err(TunnelError::Refused(refusal)),
     }
 }
 
@@ -98,27 +99,27 @@ pub async fn serve_tunnel<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let Some((address, connection)) = asked_for(&mut stream, resolve).await? else {
+    let Some((address, connection)) = read_request(&mut stream, resolve).await? else {
         return refuse(&mut stream, Refusal::NoSuchTask).await;
     };
-    let task = match timeout(TASK_CONNECT_WAIT, relay::dial(address, None)).await {
+    let task = match timeout(TASK_CONNECT_TIMEOUT, relay::dial(address, None)).await {
         Err(_) => return refuse(&mut stream, Refusal::TimedOut).await,
         Ok(Err(_)) => return refuse(&mut stream, Refusal::Refused).await,
         Ok(Ok(task)) => task,
     };
     confirm(&mut stream).await?;
     // Not counted here, as the near node counts the connection's bytes.
-    relay::relay(task, relay::Party::Task, stream, (|_| {}, |_| {}), relay::either(gone, connection.task_ended()))
+    relay::relay(task, relay::Party::Task, stream, (|_| {}, |_| {}), relay::either(gone, connection.task_exited()))
         .await?;
     Ok(())
 }
 
 /// Reads the near node's request and returns what `resolve` has for it.
-pub(super) async fn asked_for<S: AsyncRead + Unpin, T>(
+pub(super) async fn read_request<S: AsyncRead + Unpin, T>(
     stream: &mut S,
     resolve: impl Fn(TaskId, u16) -> Option<T>,
 ) -> Result<Option<T>, TunnelError> {
-    let request: Request = timeout(REQUEST_WAIT, receive(stream)).await.map_err(|_| TunnelError::Silent)??;
+    let request: Request = timeout(REQUEST_TIMEOUT, receive(stream)).await.map_err(|_| TunnelError::TimedOut)??;
     Ok(resolve(request.task, request.port))
 }
 
@@ -140,9 +141,9 @@ pub(super) async fn refuse<S: AsyncRead + AsyncWrite + Unpin>(
         send(stream, &Reply::NotConnected(refusal)).await?;
         stream.shutdown().await
     };
-    match timeout(REQUEST_WAIT, answer).await {
-        Err(_) => Err(TunnelError::Silent),
-        Ok(result) => result.map_err(TunnelError::Io).and(Err(TunnelError::Answered(refusal))),
+    match timeout(REQUEST_TIMEOUT, answer).await {
+        Err(_) => Err(TunnelError::TimedOut),
+        Ok(result) => result.map_err(TunnelError::Io).and(Err(TunnelError::Refused(refusal))),
     }
 }
 
@@ -162,7 +163,7 @@ async fn receive<S: AsyncRead + Unpin, T: DeserializeOwned>(stream: &mut S) -> R
     }
     let mut frame = vec![0; length];
     stream.read_exact(&mut frame).await?;
-    Ok(codec::decode_known(&frame)?)
+    Ok(codec::decode_lenient(&frame)?)
 }
 
 #[cfg(test)]
@@ -192,6 +193,6 @@ mod tests {
     #[tokio::test]
     async fn a_silent_stream_is_dropped() {
         let (_near, far) = tokio::io::duplex(64);
-        assert!(matches!(serve_tunnel(far, nowhere, std::future::pending()).await, Err(TunnelError::Silent)));
+        assert!(matches!(serve_tunnel(far, nowhere, std::future::pending()).await, Err(TunnelError::TimedOut)));
     }
 }

@@ -8,24 +8,24 @@ use async_trait::async_trait;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
-use shoal_api::read::Source;
-use shoal_api::snapshot::NodeState;
-use shoal_api::status::{LeaseFacts, LinkFacts, NodeFacts, StatusFacts};
+use shoal_api::snapshot::source::Source;
+use shoal_api::snapshot::status::{LeaseFacts, LinkFacts, NodeFacts, StatusFacts};
 use shoal_api::{
-    ApiError, Backend, Engine, Founding, Hub, Joining, LogLines, Reserved, Rotation, Snapshot, StatusReport, Want,
+    AddressReservation, ApiError, ClusterUpdate, DockerProxy, EventBus, InitOptions, JoinOptions, LocalBackend,
+    LogLines, LogsBackend, ProxyBackend, ShoalBackend, Snapshot, SnapshotBackend, SnapshotQuery, StatusReport,
+    SwarmBackend, SystemBackend,
 };
-use shoal_containers::driver::exec::{Launched, Program};
+use shoal_containers::driver::container_manager::ContainerManager;
+use shoal_containers::driver::exec::{ExecProcess, Program};
 use shoal_containers::driver::inventory::Inventory;
-use shoal_containers::driver::keeper::Keeper;
 use shoal_containers::driver::volumes::Volumes;
 use shoal_containers::driver::{Driver, DriverError, ImageInfo, LogQuery, Processes, RemovedImage};
-use shoal_containers::embedded::StorageOnDemand;
+use shoal_containers::embedded::LazyStorage;
 use shoal_containers::moves::Moves;
 use shoal_control::core::{Control, Event};
 use shoal_control::renewal::Validity;
-use shoal_control::view::Health;
 use shoal_identity::{Backup, Purpose, UnlockKey};
-use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReach};
+use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
@@ -37,10 +37,11 @@ use tokio::io::AsyncRead;
 use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
 
-use super::command::{Command, Loop, LoopEnded, MembershipError};
+use super::command::{Command, LoopEnded, LoopHandle, MembershipError};
 use super::member::Member;
+use super::node_state::node_state;
 use super::peer_api::call_peer;
-use super::readiness::Missing;
+use super::readiness::NotReadyReason;
 use super::shells::Shells;
 use crate::transport::PeerInfo;
 
@@ -51,25 +52,30 @@ pub struct Own {
     /// True while the node's keys are sealed on its disk and were not unlocked since its start.
     pub is_locked: Arc<AtomicBool>,
     /// What this node waits for before it takes part in its cluster.
-    pub missing: Missing,
+    pub missing: NotReadyReason,
     /// The node's images and volumes.
-    pub storage: Arc<StorageOnDemand>,
+    pub storage: Arc<LazyStorage>,
     /// True if every worker may read the output of the node's tasks.
     pub is_output_open: bool,
 }
 
 /// The backend of the API, for this node.
 pub struct NodeBackend {
-    event_loop: Loop,
+    event_loop: LoopHandle,
     own: Own,
     /// The engine that runs the node's containers; empty until the driver is chosen, which happens once.
-    engine: Arc<OnceLock<Arc<Engine>>>,
-    events: Arc<Hub>,
+    engine: Arc<OnceLock<Arc<DockerProxy>>>,
+    events: Arc<EventBus>,
 }
 
 impl NodeBackend {
     /// Creates the backend of the node whose event loop is given.
-    pub fn new(event_loop: Loop, own: Own, engine: Arc<OnceLock<Arc<Engine>>>, events: Arc<Hub>) -> Self {
+    pub fn new(
+        event_loop: LoopHandle,
+        own: Own,
+        engine: Arc<OnceLock<Arc<DockerProxy>>>,
+        events: Arc<EventBus>,
+    ) -> Self {
         Self { event_loop, own, engine, events }
     }
 
@@ -120,20 +126,7 @@ fn membership_error(error: &MembershipError) -> ApiError {
     }
 }
 
-pub(super) fn node_state(control: &Control, node: NodeId) -> NodeState {
-    match control.nodes().health(node) {
-        Health::Alive | Health::Restarting { .. } => NodeState::Ready,
-        // Without a majority of the voters no node is declared failed. Users would not see then which nodes do not
-        // answer.
-        Health::Suspect if !control.nodes().hears_majority() => NodeState::Down,
-        Health::Suspect => NodeState::Suspect,
-        Health::Failed | Health::Left => NodeState::Down,
-        Health::Unknown => NodeState::Unknown,
-        Health::Incompatible => NodeState::Incompatible,
-    }
-}
-
-fn snapshot(control: &Control, want: &Want) -> Snapshot {
+fn snapshot(control: &Control, want: &SnapshotQuery) -> Snapshot {
     let state = |node| node_state(control, node);
     let source = Source {
         store: control.store(),
@@ -179,49 +172,55 @@ fn status(
             .collect(),
         level: store.level(),
         quarantined: store.quarantined().len(),
-        troubles: control.troubles().into_iter().chain(control.overdue_rotation(now.time)).chain(troubles).collect(),
+        failures: control.warnings().into_iter().chain(control.overdue_rotation(now.time)).chain(troubles).collect(),
         notes,
         certificate: Validity { expires, lifetime },
         now: now.wall,
     })
 }
 
-#[async_trait]
-impl Backend for NodeBackend {
-    fn node(&self) -> NodeStatus {
+impl SystemBackend for NodeBackend {
+    fn node_status(&self) -> NodeStatus {
         self.own.status.clone()
     }
 
-    fn is_output_open(&self) -> bool {
-        self.own.is_output_open
+    fn is_locked(&self) -> bool {
+        self.own.is_locked.load(Ordering::Relaxed)
     }
 
-    fn events(&self) -> Arc<Hub> {
+    fn waiting_for(&self) -> Option<String> {
+        self.own.missing.get()
+    }
+
+    fn events(&self) -> Arc<EventBus> {
         self.events.clone()
     }
 
     fn now(&self) -> WallTime {
         super::clock::now().wall
     }
+}
 
-    fn engine(&self) -> Option<Arc<Engine>> {
-        self.engine.get().cloned()
+#[async_trait]
+impl SnapshotBackend for NodeBackend {
+    async fn snapshot(&self, want: SnapshotQuery) -> Result<Snapshot, ApiError> {
+        self.read_control(move |control, _| snapshot(control, &want)).await
     }
 
-    async fn snapshot(&self, want: Want) -> Result<Snapshot, ApiError> {
-        self.read_control(move |control, _| snapshot(control, &want)).await
+    async fn watch_changes(&self) -> Result<watch::Receiver<()>, ApiError> {
+        Ok(self.shells().await?.changed.subscribe())
     }
 
     async fn status(&self) -> Result<StatusReport, ApiError> {
         let shells = self.shells().await?;
-        let failure = shells.disk.failure().and_then(|failure| failure.describe(self.now()));
-        let obstacle = shells.driver.obstacle().map(|why| format!("no container can start on this node: {why}"));
+        let failure = shells.disk.failure().and_then(|failure| failure.warning(self.now()));
+        let obstacle = shells.driver.host_problem().map(|why| format!("no container can start on this node: {why}"));
         let shells_say = (
             failure
                 .into_iter()
-                .chain(shells.disk.metrics().slowness())
+                .chain(shells.disk.metrics().slow_disk_warning())
                 .chain(obstacle)
-                .chain(shells.driver.damages())
+                .chain(shells.driver.damage_warnings())
                 .collect(),
             shells.driver.limitation().into_iter().collect(),
         );
@@ -230,43 +229,43 @@ impl Backend for NodeBackend {
         let links = shells.transport.peers().into_iter().map(link).collect();
         self.read_control(move |control, now| status(control, &links, shells_say, certificate, now)).await
     }
+}
 
-    async fn reserve(&self, networks: BTreeSet<ObjectId>) -> Result<Reserved, ApiError> {
-        super::standalone::reserve(&self.event_loop, self.shells().await?, networks).await
+#[async_trait]
+impl ProxyBackend for NodeBackend {
+    fn engine(&self) -> Option<Arc<DockerProxy>> {
+        self.engine.get().cloned()
     }
 
-    async fn release(&self, id: TaskId) {
-        if let Ok(shells) = self.shells().await {
-            let _ = shells.events.send(Event::Reserve { id, networks: BTreeSet::new() }).await;
-        }
+    async fn forward(&self, node: NodeId, request: Request) -> Result<Response, ApiError> {
+        call_peer(&self.shells().await?.transport, node, request).await
     }
+}
 
+#[async_trait]
+impl SwarmBackend for NodeBackend {
     async fn write(&self, write: Write) -> Result<Written, WriteError> {
-        self.event_loop.ask_member(|member, reply| member.write(write, reply)).await
+        self.event_loop.call_member(|member, reply| member.write(write, reply)).await
     }
 
     async fn seal(&self, purpose: Purpose, data: Zeroizing<Vec<u8>>) -> Result<Sealed, WriteError> {
         self.event_loop.read_member(move |member| member.seal(purpose, &data)).await
     }
 
-    async fn holds(&self, id: ObjectId, data: Zeroizing<Vec<u8>>) -> Result<bool, WriteError> {
-        self.event_loop.read_member(move |member| member.holds(id, &data)).await
+    async fn secret_equals(&self, id: ObjectId, data: Zeroizing<Vec<u8>>) -> Result<bool, WriteError> {
+        self.event_loop.read_member(move |member| member.secret_equals(id, &data)).await
     }
 
-    fn is_locked(&self) -> bool {
-        self.own.is_locked.load(Ordering::Relaxed)
-    }
-
-    fn missing(&self) -> Option<String> {
-        self.own.missing.get()
-    }
-
-    async fn init(&self, founding: Founding) -> Result<(), ApiError> {
+    async fn init(&self, founding: InitOptions) -> Result<(), ApiError> {
         self.change(|reply| Command::Init { founding, reply }).await
     }
 
-    async fn join(&self, joining: Joining) -> Result<(), ApiError> {
+    async fn join(&self, joining: JoinOptions) -> Result<(), ApiError> {
         self.change(|reply| Command::Join { joining, reply }).await
+    }
+
+    async fn leave(&self, force: bool) -> Result<(), ApiError> {
+        self.change(|reply| Command::Leave { force, reply }).await
     }
 
     async fn unlock(&self, key: UnlockKey) -> Result<(), ApiError> {
@@ -278,41 +277,28 @@ impl Backend for NodeBackend {
         Ok(self.event_loop.read_member(Member::unlock_key).await?)
     }
 
-    async fn recover(&self) -> Result<Vec<String>, ApiError> {
-        self.change(|reply| Command::Recover { reply }).await
-    }
-
-    async fn backup(&self) -> Result<Backup, ApiError> {
-        Ok(self.event_loop.read_member(Member::backup).await?)
-    }
-
-    async fn restore(&self, backup: Backup, availability: Availability, force: bool) -> Result<(), ApiError> {
-        let backup = Box::new(backup);
-        self.change(|reply| Command::Restore { backup, availability, force, reply }).await
-    }
-
-    async fn leave(&self, force: bool) -> Result<(), ApiError> {
-        self.change(|reply| Command::Leave { force, reply }).await
-    }
-
-    async fn tokens(&self) -> Result<JoinTokens, ApiError> {
+    async fn join_tokens(&self) -> Result<JoinTokens, ApiError> {
         Ok(self.event_loop.read_member(Member::tokens).await?)
     }
 
-    async fn rotate(&self, what: Rotation, version: u64) -> Result<Written, WriteError> {
-        self.event_loop.ask_member(move |member, reply| member.rotate(&what, version, reply)).await
+    async fn rotate(&self, what: ClusterUpdate, version: u64) -> Result<Written, WriteError> {
+        self.event_loop.call_member(move |member, reply| member.rotate(&what, version, reply)).await
+    }
+}
+
+#[async_trait]
+impl LocalBackend for NodeBackend {
+    async fn inventory(&self) -> Result<Arc<dyn Inventory>, ApiError> {
+        let Some(driver) = self.driver().await else { return Ok(self.own.storage.get().await?) };
+        driver.inventory().ok_or_else(|| ApiError::unsupported("looking at containers with this node's driver"))
     }
 
-    async fn changes(&self) -> Result<watch::Receiver<()>, ApiError> {
-        Ok(self.shells().await?.changed.subscribe())
+    async fn container_manager(&self) -> Result<Arc<dyn ContainerManager>, ApiError> {
+        let driver = self.driver().await.ok_or_else(ApiError::not_in_cluster)?;
+        driver.container_manager().ok_or_else(|| ApiError::unsupported("keeping containers with this node's driver"))
     }
 
-    async fn logs(&self, task: TaskId, query: LogQuery) -> Result<LogLines, DriverError> {
-        let driver = self.driver().await.ok_or(DriverError::NoSuchTask(task))?;
-        driver.logs(task, query).await
-    }
-
-    async fn execute(&self, task: TaskId, program: &Program) -> Result<Launched, DriverError> {
+    async fn execute(&self, task: TaskId, program: &Program) -> Result<ExecProcess, DriverError> {
         let driver = self.driver().await.ok_or(DriverError::NoSuchTask(task))?;
         driver.execute(task, program).await
     }
@@ -331,13 +317,6 @@ impl Backend for NodeBackend {
         self.driver().await.ok_or(DriverError::NoSuchTask(task))?.remove(task).await
     }
 
-    async fn load_image(&self, mut archive: Box<dyn AsyncRead + Send + Unpin>) -> Result<Vec<String>, DriverError> {
-        match self.driver().await {
-            Some(driver) => driver.load_image(archive.as_mut()).await,
-            None => self.own.storage.get().await?.load_image(archive.as_mut()).await,
-        }
-    }
-
     async fn images(&self) -> Result<Vec<ImageInfo>, DriverError> {
         match self.driver().await {
             Some(driver) => driver.images().await,
@@ -345,25 +324,11 @@ impl Backend for NodeBackend {
         }
     }
 
-    async fn inventory(&self) -> Result<Arc<dyn Inventory>, ApiError> {
-        let Some(driver) = self.driver().await else { return Ok(self.own.storage.get().await?) };
-        driver.inventory().ok_or_else(|| ApiError::unsupported("looking at containers with this node's driver"))
-    }
-
-    async fn keeper(&self) -> Result<Arc<dyn Keeper>, ApiError> {
-        let driver = self.driver().await.ok_or_else(ApiError::not_in_cluster)?;
-        driver.keeper().ok_or_else(|| ApiError::unsupported("keeping containers with this node's driver"))
-    }
-
-    async fn volumes(&self) -> Result<Arc<dyn Volumes>, ApiError> {
-        match self.shells().await {
-            Ok(shells) => Ok(shells.moves.ok_or_else(no_volumes)?),
-            Err(_) => Ok(self.own.storage.get().await?),
+    async fn load_image(&self, mut archive: Box<dyn AsyncRead + Send + Unpin>) -> Result<Vec<String>, DriverError> {
+        match self.driver().await {
+            Some(driver) => driver.load_image(archive.as_mut()).await,
+            None => self.own.storage.get().await?.load_image(archive.as_mut()).await,
         }
-    }
-
-    async fn moves(&self) -> Result<Arc<Moves>, ApiError> {
-        self.shells().await?.moves.ok_or_else(no_volumes)
     }
 
     async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
@@ -373,12 +338,57 @@ impl Backend for NodeBackend {
         }
     }
 
-    async fn reach(&self, service: Option<String>) -> Result<Vec<TaskReach>, ApiError> {
-        let found = self.shells().await?.overlay.reach(service).await;
-        found.map_err(|error| ApiError::unavailable(format!("failed to look which tasks answer: {error}")))
+    async fn volumes(&self) -> Result<Arc<dyn Volumes>, ApiError> {
+        match self.shells().await {
+            Ok(shells) => Ok(shells.moves.ok_or_else(no_volumes)?),
+            Err(_) => Ok(self.own.storage.get().await?),
+        }
     }
 
-    async fn forward(&self, node: NodeId, request: Request) -> Result<Response, ApiError> {
-        call_peer(&self.shells().await?.transport, node, request).await
+    async fn reserve_addresses(&self, networks: BTreeSet<ObjectId>) -> Result<AddressReservation, ApiError> {
+        super::standalone::reserve(&self.event_loop, self.shells().await?, networks).await
+    }
+
+    async fn release_addresses(&self, id: TaskId) {
+        if let Ok(shells) = self.shells().await {
+            let _ = shells.events.send(Event::Reserve { id, networks: BTreeSet::new() }).await;
+        }
+    }
+}
+
+#[async_trait]
+impl LogsBackend for NodeBackend {
+    async fn logs(&self, task: TaskId, query: LogQuery) -> Result<LogLines, DriverError> {
+        let driver = self.driver().await.ok_or(DriverError::NoSuchTask(task))?;
+        driver.logs(task, query).await
+    }
+
+    fn workers_read_all_logs(&self) -> bool {
+        self.own.is_output_open
+    }
+}
+
+#[async_trait]
+impl ShoalBackend for NodeBackend {
+    async fn recover(&self) -> Result<Vec<String>, ApiError> {
+        self.change(|reply| Command::Recover { reply }).await
+    }
+
+    async fn backup(&self) -> Result<Backup, ApiError> {
+        Ok(self.event_loop.read_member(Member::backup).await?)
+    }
+
+    async fn restore(&self, backup: Backup, availability: Availability, force: bool) -> Result<(), ApiError> {
+        let backup = Box::new(backup);
+        self.change(|reply| Command::Restore { backup, availability, force, reply }).await
+    }
+
+    async fn volume_moves(&self) -> Result<Arc<Moves>, ApiError> {
+        self.shells().await?.moves.ok_or_else(no_volumes)
+    }
+
+    async fn check_networks(&self, service: Option<String>) -> Result<Vec<TaskReachability>, ApiError> {
+        let found = self.shells().await?.overlay.check_reachability(service).await;
+        found.map_err(|error| ApiError::unavailable(format!("failed to look which tasks answer: {error}")))
     }
 }

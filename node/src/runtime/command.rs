@@ -1,7 +1,7 @@
 //! Commands by which the API and other parts of the daemon reach the event loop.
 
 use shoal_api::error::ALREADY_IN_CLUSTER;
-use shoal_api::{Founding, Joining};
+use shoal_api::{InitOptions, JoinOptions};
 use shoal_control::core::Control;
 use shoal_identity::{Backup, UnlockKey};
 use shoal_protocol::Now;
@@ -14,32 +14,32 @@ use super::member::Member;
 /// Upper bound on commands that wait for the event loop; then senders wait.
 pub const COMMANDS_MAX: usize = 256;
 
-/// A function that reads the state of the decisions on the event loop. It has to be quick, as it blocks the loop.
-pub type Look = Box<dyn FnOnce(Option<&Control>, Now) + Send>;
+/// A closure that reads `Control` on the event loop. It blocks the loop, so it has to be quick.
+pub type ReadControl = Box<dyn FnOnce(Option<&Control>, Now) + Send>;
 
-/// A function that reads or changes this node's membership, as quickly.
-pub(super) type AskMember = Box<dyn FnOnce(Option<&mut Member>) + Send>;
+/// A closure that reads or changes the [`Member`] on the event loop. It has to be quick too.
+pub(super) type WithMember = Box<dyn FnOnce(Option<&mut Member>) + Send>;
 
 /// Receives the result of a change of this node's membership.
 pub type Reply = oneshot::Sender<Result<(), MembershipError>>;
 
 /// A request to the event loop.
 pub(super) enum Command {
-    /// Runs a function on the state of the decisions, which is `None` outside a cluster.
-    Look(Look),
+    /// Runs a closure on `Control`, which is `None` outside a cluster.
+    ReadControl(ReadControl),
     /// Runs a function on this node's membership, which is `None` outside a cluster.
-    Ask(AskMember),
+    WithMember(WithMember),
     /// Creates a new cluster.
     Init {
         /// The parameters of the cluster.
-        founding: Founding,
+        founding: InitOptions,
         /// Receives the result.
         reply: Reply,
     },
     /// Joins an existing cluster.
     Join {
         /// The cluster's members, the token and the parameters of this node.
-        joining: Joining,
+        joining: JoinOptions,
         /// Receives the result.
         reply: Reply,
     },
@@ -108,12 +108,12 @@ pub enum MembershipError {
 }
 
 /// A command with the tracing span of its sender, so that the loop's log messages carry the number of the request.
-pub(super) type Asked = (tracing::Span, Command);
+pub(super) type TracedCommand = (tracing::Span, Command);
 
 /// Sends commands to the event loop. Cheap to clone.
 #[derive(Clone)]
-pub struct Loop {
-    commands: mpsc::Sender<Asked>,
+pub struct LoopHandle {
+    commands: mpsc::Sender<TracedCommand>,
 }
 
 /// The error for commands after the event loop has ended, because the daemon is shutting down.
@@ -121,35 +121,35 @@ pub struct Loop {
 #[error("the daemon is shutting down")]
 pub struct LoopEnded;
 
-impl Loop {
+impl LoopHandle {
     /// Creates the sender of commands, and the receiver for the event loop.
-    pub(super) fn new() -> (Self, mpsc::Receiver<Asked>) {
+    pub(super) fn new() -> (Self, mpsc::Receiver<TracedCommand>) {
         let (commands, receiver) = mpsc::channel(COMMANDS_MAX);
         (Self { commands }, receiver)
     }
 
-    /// Runs a function on the state of the decisions and returns its result.
+    /// Runs a closure on `Control` and returns its result.
     pub async fn read_control<T: Send + 'static>(
         &self,
-        look: impl FnOnce(Option<&Control>, Now) -> T + Send + 'static,
+        read: impl FnOnce(Option<&Control>, Now) -> T + Send + 'static,
     ) -> Result<T, LoopEnded> {
         let (sender, receiver) = oneshot::channel();
-        let command = Command::Look(Box::new(move |control, now| {
+        let command = Command::ReadControl(Box::new(move |control, now| {
             // The caller may have gone away meanwhile.
-            let _ = sender.send(look(control, now));
+            let _ = sender.send(read(control, now));
         }));
         self.send(command).await?;
         receiver.await.map_err(|_| LoopEnded)
     }
 
     /// Runs a function on this node's membership, and waits for the result that it sends.
-    pub(super) async fn ask_member<T: Send + 'static>(
+    pub(super) async fn call_member<T: Send + 'static>(
         &self,
-        ask: impl FnOnce(&mut Member, oneshot::Sender<Result<T, WriteError>>) + Send + 'static,
+        call: impl FnOnce(&mut Member, oneshot::Sender<Result<T, WriteError>>) + Send + 'static,
     ) -> Result<T, WriteError> {
         let command = |reply: oneshot::Sender<_>| {
-            Command::Ask(Box::new(move |member| match member {
-                Some(member) => ask(member, reply),
+            Command::WithMember(Box::new(move |member| match member {
+                Some(member) => call(member, reply),
                 None => drop(reply.send(Err(WriteError::NoCluster))),
             }))
         };
@@ -162,7 +162,7 @@ impl Loop {
         read: impl FnOnce(&Member) -> Result<T, WriteError> + Send + 'static,
     ) -> Result<T, WriteError> {
         // The caller may have gone away meanwhile.
-        self.ask_member(move |member, reply| drop(reply.send(read(member)))).await
+        self.call_member(move |member, reply| drop(reply.send(read(member)))).await
     }
 
     /// Sends a command that contains the sender for its result, and waits for the result.
@@ -179,22 +179,22 @@ impl Loop {
 
 #[cfg(test)]
 mod tests {
-    use shoal_containers::logged::Logged;
+    use shoal_containers::log_capture::LogCapture;
 
     use super::*;
 
     #[tokio::test]
     async fn log_lines_of_a_command_name_its_request() {
         use tracing::Instrument;
-        let logged = Logged::capture();
-        let (asker, mut commands) = Loop::new();
+        let logged = LogCapture::capture();
+        let (handle, mut commands) = LoopHandle::new();
         let request =
-            async move { asker.read_control(|_, _| ()).await }.instrument(tracing::info_span!("request", id = 7));
+            async move { handle.read_control(|_, _| ()).await }.instrument(tracing::info_span!("request", id = 7));
         let answer = async {
             let (span, command) = commands.recv().await.unwrap();
             span.in_scope(|| tracing::info!("working"));
-            if let Command::Look(look) = command {
-                look(None, Now::default());
+            if let Command::ReadControl(read) = command {
+                read(None, Now::default());
             }
         };
         let (result, ()) = tokio::join!(request, answer);

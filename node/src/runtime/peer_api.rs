@@ -1,11 +1,12 @@
-//! Requests between the APIs of nodes: sends them, and serves those that other nodes may send.
+//! The node-to-node HTTP API: its client, its server, and the allowlist of routes that peers may call.
 
 use axum::Router;
 use axum::extract::Request;
 use axum::http::Method;
 use axum::response::{IntoResponse, Response};
 use hyper_util::rt::TokioIo;
-use shoal_api::{ApiError, FromPeer, listen};
+use shoal_api::server::listen;
+use shoal_api::{ApiError, FromPeer};
 use shoal_protocol::NodeId;
 use shoal_protocol::token::Role;
 
@@ -30,22 +31,22 @@ pub(super) async fn call_peer(
     Ok(response.map(axum::body::Body::new))
 }
 
-/// Returns true if another node may send this request. All nodes may ask for the output of tasks here, of which a
-/// worker gets only that of its own services, for usage and network checks of tasks, for layers whose digests they
-/// know, for this node's volumes and for those that it offers to them. They may drain and resume themselves. Managers
-/// may also list and upload images, run programs in the containers of tasks, attach to them, copy their files and
-/// manage volumes. For everything else a node has the replicated state, or asks the holder of a lease.
-fn is_open_to_peers(method: &Method, path: &str, is_manager: bool) -> bool {
-    let of_task = path.strip_prefix("/tasks/").and_then(|rest| rest.split_once('/')).map(|(_, what)| what);
-    let is_exec = of_task.is_some_and(|what| matches!(what, "exec" | "attach" | "resize") || what.starts_with("exec/"));
+/// Returns true if a peer may send this request. Any node may drain or resume itself, and read task statistics, network
+/// checks, layers by digest, the list of volumes, volumes offered to it, and task logs (a worker only those of its own
+/// services). Managers may also list and load images, manage volumes, and exec, attach or copy files in task
+/// containers. Everything else goes through the replicated state or a lease holder.
+fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
+    let task_route = path.strip_prefix("/tasks/").and_then(|rest| rest.split_once('/')).map(|(_, what)| what);
+    let is_exec =
+        task_route.is_some_and(|what| matches!(what, "exec" | "attach" | "resize") || what.starts_with("exec/"));
     let is_volume = path.starts_with("/shoal/volumes/") && !path.ends_with("/move");
     let move_step = path.strip_prefix("/shoal/moves/").and_then(|rest| rest.split_once('/')).map(|(_, step)| step);
     match *method {
-        Method::GET | Method::HEAD | Method::PUT if of_task == Some("archive") => is_manager,
+        Method::GET | Method::HEAD | Method::PUT if task_route == Some("archive") => is_manager,
         Method::GET if matches!(path, "/shoal/networks/check" | "/shoal/stats" | "/shoal/volumes") => true,
         Method::GET if path.starts_with("/shoal/layers/") => true,
         Method::GET if path == "/shoal/tagged" => is_manager,
-        Method::GET => of_task == Some("logs") || is_manager && (is_volume || is_exec || path == "/shoal/images"),
+        Method::GET => task_route == Some("logs") || is_manager && (is_volume || is_exec || path == "/shoal/images"),
         Method::POST => {
             matches!(path, "/shoal/self/drain" | "/shoal/self/resume")
                 || matches!(move_step, Some("files" | "give" | "confirm" | "decline"))
@@ -59,7 +60,7 @@ fn is_open_to_peers(method: &Method, path: &str, is_manager: bool) -> bool {
 /// Serves this node's API to another node over one connection.
 pub(super) async fn serve_peer(stream: PeerStream, router: Router, from: NodeId, role: Role) {
     let guard = axum::middleware::from_fn(move |mut request: Request, next: axum::middleware::Next| async move {
-        if is_open_to_peers(request.method(), request.uri().path(), role == Role::Manager) {
+        if is_allowed_for_peer(request.method(), request.uri().path(), role == Role::Manager) {
             request.extensions_mut().insert(FromPeer(from, role));
             next.run(request).await
         } else {
@@ -74,9 +75,9 @@ pub(super) async fn serve_peer(stream: PeerStream, router: Router, from: NodeId,
 mod tests {
     use super::*;
 
-    /// Guards against CVE-2026-115539: a manager lends a worker its rights.
+    /// Guards against CVE-2026-115539, in which a worker gains a manager's privileges.
     #[test]
-    fn other_nodes_may_ask_for_little() {
+    fn peers_may_call_only_allowed_routes() {
         for (method, path, manager, want) in [
             (Method::GET, "/tasks/abc/logs", false, true),
             (Method::GET, "/shoal/networks/check", false, true),
@@ -124,7 +125,7 @@ mod tests {
             (Method::POST, "/shoal/services/web/move", true, false),
             (Method::DELETE, "/services/web", true, false),
         ] {
-            assert_eq!(is_open_to_peers(&method, path, manager), want, "{method} {path} {manager}");
+            assert_eq!(is_allowed_for_peer(&method, path, manager), want, "{method} {path} {manager}");
         }
     }
 }

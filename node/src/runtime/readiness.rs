@@ -1,35 +1,34 @@
-//! What a member needs of its machine before it takes part in its cluster: an address to listen on, and its Docker
-//! Engine.
+//! Delays the start of a member until its prerequisites are ready: the listen address and the Docker Engine.
 //!
-//! Both may be there later than the daemon: at a boot, or while an engine is upgraded. The daemon serves its API
-//! meanwhile, which says what is missing, and goes on by itself once it is there.
+//! Either may come up after the daemon, at boot or during an engine upgrade. Meanwhile the API is served and reports
+//! what is missing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_api::Engine;
+use shoal_api::DockerProxy;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::choice;
-use super::{Daemon, locating, machine};
+use super::driver_choice;
+use super::{Daemon, addresses, machine};
 use crate::config::Config;
 use crate::disk::Loaded;
 
 /// Time between two attempts.
-pub(super) const RETRY: Duration = Duration::from_secs(1);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time between two log lines about an attempt that keeps failing.
-const LOG_EVERY: Duration = Duration::from_secs(600);
+const LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Why this node does not take part in its cluster yet, as a text for users. Shared with the API.
 #[derive(Debug, Clone, Default)]
-pub struct Missing(Arc<Mutex<Option<String>>>);
+pub struct NotReadyReason(Arc<Mutex<Option<String>>>);
 
-impl Missing {
+impl NotReadyReason {
     /// Returns the reason; `None` if the node waits for nothing.
     pub fn get(&self) -> Option<String> {
         self.0.lock().clone()
@@ -40,37 +39,37 @@ impl Missing {
     }
 }
 
-/// Logs the first failure of an attempt that is repeated, and then one in [`LOG_EVERY`].
+/// Logs the first failure of an attempt that is repeated, and then one in [`LOG_INTERVAL`].
 #[derive(Debug, Default)]
-pub(super) struct Complaints(Option<Instant>);
+pub(super) struct ThrottledLog(Option<Instant>);
 
-impl Complaints {
+impl ThrottledLog {
     pub(super) fn log(&mut self, reason: &str) {
-        if self.0.is_none_or(|last| last.elapsed() >= LOG_EVERY) {
+        if self.0.is_none_or(|last| last.elapsed() >= LOG_INTERVAL) {
             tracing::warn!("{reason}; trying again every second");
             self.0 = Some(Instant::now());
         }
     }
 }
 
-/// The state with which a node will begin or resume its membership, and the task that waits for the machine.
+/// A delayed start: the loaded state, and the task that waits for the prerequisites.
 #[derive(Default)]
-pub(super) struct Waiting {
-    missing: Missing,
+pub(super) struct PendingStart {
+    missing: NotReadyReason,
     held: Option<(Loaded, JoinHandle<()>)>,
 }
 
-impl Waiting {
+impl PendingStart {
     /// Returns the reason that the API gives.
-    pub(super) fn missing(&self) -> Missing {
+    pub(super) fn missing(&self) -> NotReadyReason {
         self.missing.clone()
     }
 
-    /// Returns the state to go on with once the machine has everything. Cancel safe.
-    pub(super) async fn over(&mut self) -> Loaded {
+    /// Returns the loaded state once all prerequisites are ready. Cancel safe.
+    pub(super) async fn ready(&mut self) -> Loaded {
         let Some((_, task)) = &mut self.held else { return std::future::pending().await };
         if let Err(error) = task.await {
-            tracing::error!(%error, "failed to wait for what this node needs; going on without");
+            tracing::error!(%error, "failed to wait for this node's prerequisites; starting anyway");
         }
         self.missing.set(None);
         let (loaded, _) = self.held.take().expect("the state is taken only here");
@@ -78,56 +77,57 @@ impl Waiting {
     }
 }
 
-/// What has to be there.
-struct Needs {
+/// The configuration from which the prerequisites follow.
+struct Prerequisites {
     config: Config,
     settings: BTreeMap<String, String>,
     is_member: bool,
 }
 
-impl Needs {
+impl Prerequisites {
     async fn check(&self) -> Result<(), String> {
-        let addresses = locating::choose(&self.config, &self.settings, self.is_member)?;
+        let addresses = addresses::choose(&self.config, &self.settings, self.is_member)?;
         if let Err(error) = TcpListener::bind(addresses.listen).await {
             return Err(format!(
                 "failed to listen on {}: {error}; listen-addr in /etc/shoal/shoald.toml names the address",
                 addresses.listen
             ));
         }
-        let address = self.config.docker_host.parse().ok().filter(|_| choice::is_docker(&self.config, &self.settings));
-        let Some(engine) = address.map(Engine::new) else { return Ok(()) };
-        match engine.answers().await {
+        let address =
+            self.config.docker_host.parse().ok().filter(|_| driver_choice::is_docker(&self.config, &self.settings));
+        let Some(engine) = address.map(DockerProxy::new) else { return Ok(()) };
+        match engine.has_responded().await {
             true => Ok(()),
             false => Err(format!("the Docker Engine at {} does not answer; start it", self.config.docker_host)),
         }
     }
 
-    async fn wait(self, missing: Missing) {
+    async fn wait(self, missing: NotReadyReason) {
         let started = Instant::now();
-        let mut complaints = Complaints::default();
+        let mut warnings = ThrottledLog::default();
         while let Err(reason) = self.check().await {
-            complaints.log(&reason);
+            warnings.log(&reason);
             if missing.get().as_ref() != Some(&reason) {
-                let _ = machine::notify(&format!("STATUS=waiting: {reason}"));
+                let _ = machine::sd_notify(&format!("STATUS=waiting: {reason}"));
                 missing.set(Some(reason));
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
-        let _ = machine::notify("STATUS=");
-        tracing::info!(waited = ?started.elapsed(), "this node has what it waited for");
+        let _ = machine::sd_notify("STATUS=");
+        tracing::info!(waited = ?started.elapsed(), "this node's prerequisites are ready");
     }
 }
 
 impl Daemon {
     /// Begins or resumes the membership that the configuration or the disk asks for, or waits until the machine is
     /// ready for it.
-    pub(super) async fn take_part_when_possible(&mut self, loaded: Loaded) -> anyhow::Result<()> {
+    pub(super) async fn enter_cluster_when_ready(&mut self, loaded: Loaded) -> anyhow::Result<()> {
         let is_member = loaded.cluster.is_some();
-        let needs = Needs { config: self.config.clone(), settings: self.settings.clone(), is_member };
-        let Err(reason) = needs.check().await else { return self.take_part(loaded).await };
-        self.waiting.missing.set(Some(reason));
-        let task = tokio::spawn(needs.wait(self.waiting.missing()));
-        self.waiting.held = Some((loaded, task));
+        let prerequisites = Prerequisites { config: self.config.clone(), settings: self.settings.clone(), is_member };
+        let Err(reason) = prerequisites.check().await else { return self.enter_cluster(loaded).await };
+        self.pending_start.missing.set(Some(reason));
+        let task = tokio::spawn(prerequisites.wait(self.pending_start.missing()));
+        self.pending_start.held = Some((loaded, task));
         Ok(())
     }
 }

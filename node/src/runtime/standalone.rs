@@ -1,5 +1,5 @@
-//! Standalone containers. Reports those in networks of the cluster to the decisions, reserves addresses for the API,
-//! and gives a driver without an engine what it needs to keep them.
+//! Connects standalone containers (`docker run`) to the cluster: reports their network attachments to `Control`,
+//! reserves their addresses, and gives the embedded driver access to ports, events and volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -9,10 +9,10 @@ use std::time::Duration;
 use anyhow::Context;
 use futures::{FutureExt, StreamExt};
 use shoal_api::events::{self, Scope};
-use shoal_api::{ApiError, Hub, Reserved};
-use shoal_containers::driver::keeper::{LocalEvent, Surroundings};
+use shoal_api::{AddressReservation, ApiError, EventBus};
+use shoal_containers::driver::container_manager::{DaemonHooks, LocalEvent};
 use shoal_containers::driver::standalone::StandaloneContainers;
-use shoal_containers::driver::{Driver, files};
+use shoal_containers::driver::{Driver, secrets};
 use shoal_containers::moves::Moves;
 use shoal_control::core::Event;
 use shoal_control::overlay::Attachment;
@@ -23,57 +23,62 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use super::clock;
-use super::command::Loop;
+use super::command::LoopHandle;
 use super::member::Member;
 use super::shells::Shells;
 use crate::ingress::IngressHandle;
 
 /// Interval at which the engine's containers are listed without an event. The engine sends none when a stopped
 /// container is connected.
-const LOOK_EVERY: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Time that further changes are waited for after a first one.
-const SETTLE: Duration = Duration::from_millis(50);
+/// Debounce delay after a change.
+const DEBOUNCE: Duration = Duration::from_millis(50);
 
-/// Pause before an engine that does not answer is asked again.
-const RETRY_AFTER: Duration = Duration::from_secs(2);
+/// Delay before reconnecting to an unreachable engine.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Timeout for an address.
-const ADDRESS_MAX: Duration = Duration::from_secs(10);
+/// Timeout for reserving addresses.
+const RESERVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the first events of a daemon that starts: the containers that exist. Removes the secrets and configs that an
-/// earlier daemon has left for other tasks than those that run, as these are prepared again.
-pub(super) async fn find_all(node: NodeId, driver: &Arc<dyn Driver>) -> anyhow::Result<[Event; 2]> {
+/// Returns the startup events that list the existing containers. Also removes leftover secret and config files of tasks
+/// that are not running, as those tasks are prepared again.
+pub(super) async fn startup_events(node: NodeId, driver: &Arc<dyn Driver>) -> anyhow::Result<[Event; 2]> {
     let tasks = driver.list().await.context("failed to list this node's containers")?;
     let running = tasks.iter().filter(|found| matches!(found.state, FoundState::Running(_)));
-    files::clear(node, &running.filter(|_| driver.needs_mount_sources()).map(|found| found.task).collect());
+    secrets::clear(node, &running.filter(|_| driver.needs_mount_sources()).map(|found| found.task).collect());
     let standalone = match driver.clone().standalone() {
         Some(engine) => engine.standalone().await.context("failed to list containers in the cluster's networks")?,
         None => BTreeMap::new(),
     };
-    Ok([Event::Standalone(standalone), Event::Found(tasks)])
+    Ok([Event::Standalone(standalone), Event::ContainersFound(tasks)])
 }
 
-/// Reports the standalone containers to the decisions, as long as those exist.
+/// Reports the standalone containers to `Control` until the member stops.
 pub(super) fn watch(driver: Arc<dyn Driver>, events: mpsc::Sender<Event>) {
     let Some(engine) = driver.standalone() else { return };
     tokio::spawn(async move {
         tokio::select! {
             () = events.closed() => {}
-            () = follow(engine.as_ref(), &events) => {}
+            () = report_changes(engine.as_ref(), &events) => {}
         }
     });
 }
 
-/// Has a driver without an engine keep its standalone containers, as long as the decisions exist.
-pub(super) fn keep(shells: &Shells, ingress: &IngressHandle, hub: Arc<Hub>, socket: Option<PathBuf>) {
-    let Some(keeper) = shells.driver.clone().keeper() else { return };
+/// Runs the embedded driver's management of standalone containers until the member stops.
+pub(super) fn manage(shells: &Shells, ingress: &IngressHandle, hub: Arc<EventBus>, socket: Option<PathBuf>) {
+    let Some(keeper) = shells.driver.clone().container_manager() else { return };
     let tell = move |LocalEvent { kind, action, id, attributes }| {
         hub.publish(events::Event { kind, action, id, attributes, scope: Scope::Local, time: clock::now().wall });
     };
     let moves = shells.moves.clone();
-    let admit = Box::new(move |volumes| admit(moves.clone(), volumes).boxed());
-    let serving = keeper.serve(Surroundings { ports: Box::new(ingress.clone()), tell: Box::new(tell), admit, socket });
+    let admit = Box::new(move |volumes| wait_for_volumes(moves.clone(), volumes).boxed());
+    let serving = keeper.serve(DaemonHooks {
+        ports: Box::new(ingress.clone()),
+        emit: Box::new(tell),
+        admit_volumes: admit,
+        socket,
+    });
     let events = shells.events.clone();
     tokio::spawn(async move {
         tokio::select! {
@@ -83,12 +88,12 @@ pub(super) fn keep(shells: &Shells, ingress: &IngressHandle, hub: Arc<Hub>, sock
     });
 }
 
-async fn admit(moves: Option<Arc<Moves>>, volumes: BTreeSet<String>) -> Result<Box<dyn Send>, String> {
+async fn wait_for_volumes(moves: Option<Arc<Moves>>, volumes: BTreeSet<String>) -> Result<Box<dyn Send>, String> {
     let Some(moves) = moves.filter(|_| !volumes.is_empty()) else { return Ok(Box::new(())) };
     Ok(Box::new(moves.admit(volumes).await.map_err(|withheld| withheld.to_string())?))
 }
 
-async fn follow(engine: &dyn StandaloneContainers, events: &mpsc::Sender<Event>) {
+async fn report_changes(engine: &dyn StandaloneContainers, events: &mpsc::Sender<Event>) {
     let mut had_any = true;
     loop {
         let mut changes = engine.changes();
@@ -103,60 +108,48 @@ async fn follow(engine: &dyn StandaloneContainers, events: &mpsc::Sender<Event>)
                 }
                 Err(error) => tracing::warn!(%error, "failed to look for containers in the cluster's networks"),
             }
-            if let Ok(None) = timeout(LOOK_EVERY, changes.next()).await {
+            if let Ok(None) = timeout(POLL_INTERVAL, changes.next()).await {
                 break;
             }
-            sleep(SETTLE).await;
+            sleep(DEBOUNCE).await;
             while let Some(Some(())) = changes.next().now_or_never() {}
         }
-        sleep(RETRY_AFTER).await;
+        sleep(RETRY_DELAY).await;
     }
-}
-
-/// Creates or repairs the engine's part of networks.
-pub(super) fn open(driver: Arc<dyn Driver>, places: Vec<Attachment>) {
-    let Some(engine) = driver.standalone() else { return };
-    tokio::spawn(async move {
-        for place in places {
-            if let Err(error) = engine.open_network(&place).await {
-                tracing::warn!(network = place.name, %error, "failed to set up a network in the Docker Engine; its containers are cut off");
-            }
-        }
-    });
 }
 
 /// Reserves an address in each of these networks for a container, and sets the networks up in the engine.
 pub(super) async fn reserve(
-    event_loop: &Loop,
+    event_loop: &LoopHandle,
     shells: Shells,
     networks: BTreeSet<ObjectId>,
-) -> Result<Reserved, ApiError> {
+) -> Result<AddressReservation, ApiError> {
     let unsupported = || ApiError::unsupported("connecting containers to networks with this node's driver");
     let engine = shells.driver.standalone().ok_or_else(unsupported)?;
     let id = TaskId(rand::random());
-    let places = wait_for_places(event_loop, id, networks).await?;
+    let places = wait_for_attachments(event_loop, id, networks).await?;
     let mut opened = Vec::with_capacity(places.len());
-    for mut place in places {
-        place.ipv6 = ipv6_of(&place);
-        let name = engine.open_network(&place).await.map_err(|error| ApiError::internal(error.to_string()))?;
-        opened.push((place, name));
+    for mut attachment in places {
+        attachment.ipv6 = ipv6_of(&attachment);
+        let name = engine.open_network(&attachment).await.map_err(|error| ApiError::internal(error.to_string()))?;
+        opened.push((attachment, name));
     }
-    Ok(Reserved { id, node: shells.node, places: opened })
+    Ok(AddressReservation { id, node: shells.node, attachments: opened })
 }
 
-async fn wait_for_places(
-    event_loop: &Loop,
+async fn wait_for_attachments(
+    event_loop: &LoopHandle,
     id: TaskId,
     networks: BTreeSet<ObjectId>,
 ) -> Result<Vec<Attachment>, ApiError> {
-    let (sender, mut places) = watch::channel(Err("this node is busy or leaves its cluster".to_owned()));
+    let (sender, mut places) = watch::channel(Err("this node is busy or is leaving its cluster".to_owned()));
     let reserve = move |member: &mut Member, reply: oneshot::Sender<_>| {
         member.reserve(id, networks, sender);
         // The caller may have gone away meanwhile.
         let _ = reply.send(Ok(()));
     };
-    event_loop.ask_member(reserve).await?;
-    // Without places, the last reason is the error.
-    let _ = timeout(ADDRESS_MAX, places.wait_for(Result::is_ok)).await;
+    event_loop.call_member(reserve).await?;
+    // After a timeout, the last reason for waiting becomes the error.
+    let _ = timeout(RESERVE_TIMEOUT, places.wait_for(Result::is_ok)).await;
     places.borrow().clone().map_err(ApiError::unavailable)
 }

@@ -1,8 +1,8 @@
-//! Frames on a stream of Yamux, by which each end learns how the other one has ended.
+//! Length-prefixed framing on a Yamux stream, which distinguishes a half-close from a reset.
 //!
-//! Yamux 0.14 sends no reset for a stream that is dropped after a half-close, so the other end would wait for ever. It
-//! also shows a reset to a reader as an ordinary end, so a stream that broke off would look whole. Here the half-close
-//! is a frame, and Yamux's own is never used: every drop is a reset, and an end without that frame is an error.
+//! Yamux 0.14 sends no reset for a stream that is dropped after a half-close, so the peer would wait for ever. It also
+//! reports a reset as an ordinary EOF, so a truncated stream would look complete. Here the half-close is a frame and
+//! Yamux's own is never used: every drop is a reset, and EOF without that frame is an error.
 //!
 //! A frame is two bytes of length, big-endian, and that many bytes. Length 0 is the half-close.
 
@@ -36,9 +36,9 @@ pub(super) struct Framed<S> {
 #[derive(Default)]
 struct Frame {
     header: [u8; HEADER_BYTES],
-    /// Bytes at the end of the header that have not passed yet.
+    /// Header bytes that remain to be transferred.
     header_left: usize,
-    /// Bytes of the body that have not passed yet.
+    /// Body bytes that remain to be transferred.
     body_left: usize,
 }
 
@@ -72,15 +72,15 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Framed<S> {
         let Some(reader) = self.reader.as_mut().filter(|_| buffer.remaining() > 0) else { return Poll::Ready(Ok(())) };
         let frame = &mut self.incoming;
         while frame.header_left > 0 {
-            frame.header_left -= ready!(poll_some(reader, cx, frame.rest_of_header()))?;
+            frame.header_left -= ready!(poll_read_some(reader, cx, frame.rest_of_header()))?;
             frame.body_left = u16::from_be_bytes(frame.header).into();
         }
         if frame.body_left == 0 {
             self.watch_for_reset();
             return Poll::Ready(Ok(()));
         }
-        let room = buffer.initialize_unfilled_to(frame.body_left.min(buffer.remaining()));
-        let count = ready!(poll_some(reader, cx, room))?;
+        let unfilled = buffer.initialize_unfilled_to(frame.body_left.min(buffer.remaining()));
+        let count = ready!(poll_read_some(reader, cx, unfilled))?;
         buffer.advance(count);
         frame.body_left -= count;
         if frame.body_left == 0 {
@@ -89,7 +89,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Framed<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Goes on reading after the half-close, which the stream's owner does not.
+    /// Keeps reading in the background after the half-close, to detect a reset.
     fn watch_for_reset(&mut self) {
         let Some(mut reader) = self.reader.take() else { return };
         let gone = self.gone.clone();
@@ -102,17 +102,25 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Framed<S> {
 }
 
 /// Reads at least one byte.
-fn poll_some(reader: &mut (impl AsyncRead + Unpin), cx: &mut Context<'_>, room: &mut [u8]) -> Poll<io::Result<usize>> {
-    let mut room = ReadBuf::new(room);
-    ready!(Pin::new(reader).poll_read(cx, &mut room))?;
-    Poll::Ready(match room.filled().len() {
+fn poll_read_some(
+    reader: &mut (impl AsyncRead + Unpin),
+    cx: &mut Context<'_>,
+    unfilled: &mut [u8],
+) -> Poll<io::Result<usize>> {
+    let mut unfilled = ReadBuf::new(unfilled);
+    ready!(Pin::new(reader).poll_read(cx, &mut unfilled))?;
+    Poll::Ready(match unfilled.filled().len() {
         0 => Err(io::Error::new(io::ErrorKind::ConnectionReset, "the other node has dropped the stream")),
         count => Ok(count),
     })
 }
 
 /// Writes at least one byte.
-fn poll_put(writer: &mut (impl AsyncWrite + Unpin), cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+fn poll_write_some(
+    writer: &mut (impl AsyncWrite + Unpin),
+    cx: &mut Context<'_>,
+    bytes: &[u8],
+) -> Poll<io::Result<usize>> {
     Poll::Ready(match ready!(Pin::new(writer).poll_write(cx, bytes))? {
         0 => Err(io::ErrorKind::WriteZero.into()),
         count => Ok(count),
@@ -127,7 +135,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> AsyncRead for Framed<S> {
             let polled = self.poll_frames(cx, buffer);
             match polled {
                 Poll::Ready(Ok(())) if self.reader.is_some() && buffer.remaining() > 0 => {}
-                // An error comes again with the next call.
+                // Return the data first. The next call reports any error again.
                 _ if buffer.filled().len() > start => return Poll::Ready(Ok(())),
                 Poll::Ready(Err(_)) => {
                     self.gone.cancel();
@@ -151,19 +159,19 @@ impl<S: AsyncWrite> AsyncWrite for Framed<S> {
         if outgoing.body_left == 0 {
             let body = &bytes[..bytes.len().min(BODY_BYTES_MAX)];
             let mut frame = Frame::new(body.len());
-            let count = ready!(poll_put(writer, cx, &[&frame.header, body].concat()))?;
-            let of_body = count.saturating_sub(HEADER_BYTES);
-            frame.header_left -= count - of_body;
-            frame.body_left -= of_body;
+            let count = ready!(poll_write_some(writer, cx, &[&frame.header, body].concat()))?;
+            let body_written = count.saturating_sub(HEADER_BYTES);
+            frame.header_left -= count - body_written;
+            frame.body_left -= body_written;
             *outgoing = frame;
-            if of_body > 0 {
-                return Poll::Ready(Ok(of_body));
+            if body_written > 0 {
+                return Poll::Ready(Ok(body_written));
             }
         }
         while outgoing.header_left > 0 {
-            outgoing.header_left -= ready!(poll_put(writer, cx, outgoing.rest_of_header()))?;
+            outgoing.header_left -= ready!(poll_write_some(writer, cx, outgoing.rest_of_header()))?;
         }
-        let count = ready!(poll_put(writer, cx, &bytes[..bytes.len().min(outgoing.body_left)]))?;
+        let count = ready!(poll_write_some(writer, cx, &bytes[..bytes.len().min(outgoing.body_left)]))?;
         outgoing.body_left -= count;
         Poll::Ready(Ok(count))
     }
@@ -181,7 +189,7 @@ impl<S: AsyncWrite> AsyncWrite for Framed<S> {
             *outgoing = Frame::new(0);
         }
         while outgoing.header_left > 0 {
-            outgoing.header_left -= ready!(poll_put(writer, cx, outgoing.rest_of_header()))?;
+            outgoing.header_left -= ready!(poll_write_some(writer, cx, outgoing.rest_of_header()))?;
         }
         Pin::new(writer).poll_flush(cx)
     }

@@ -17,7 +17,7 @@ use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags, mount, moun
 use sha2::{Digest, Sha256};
 use shoal_containers::conformance::{self, TestImage};
 use shoal_containers::driver::{Driver, DriverError, HealthReport, LogQuery};
-use shoal_containers::embedded::bundle::{BundleDir, State};
+use shoal_containers::embedded::bundle::{BundleDir, ProcessState};
 use shoal_containers::embedded::cgroup;
 use shoal_containers::embedded::volumes::VolumeRecord;
 use shoal_containers::embedded::{EmbeddedConfig, EmbeddedDriver};
@@ -34,18 +34,18 @@ use tokio::runtime::Handle;
 mod exec;
 mod firewalls;
 mod health;
+mod host_check;
 mod host_ports;
 mod machine;
 mod name_servers;
 mod names;
 mod network;
-mod obstacles;
 mod overlay;
 mod supervision;
 mod volumes;
 
-/// Time limit for waiting, far longer than anything here takes.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for waiting, far longer than anything here takes.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs a test in a network namespace of its own. Threads that are started from this one are in it, too.
 fn isolated(test: impl Future<Output = anyhow::Result<()>>) {
@@ -86,7 +86,7 @@ impl Node {
     }
 
     async fn open(&self) -> anyhow::Result<EmbeddedDriver> {
-        Ok(EmbeddedDriver::open_alone(self.config()).await?)
+        Ok(EmbeddedDriver::open_with_new_storage(self.config()).await?)
     }
 
     fn config(&self) -> EmbeddedConfig {
@@ -117,7 +117,7 @@ impl Node {
                 command: ["/bin/sh", "-c", script].map(str::to_owned).to_vec(),
                 ..ContainerSpec::default()
             },
-            stop_grace: PATIENCE,
+            stop_grace: TIMEOUT,
             files: Vec::new(),
             network: NodeNetwork::Bridge,
             log_driver: None,
@@ -133,7 +133,7 @@ impl Node {
         self.data.path().join("containers").join(plan.task.to_string())
     }
 
-    fn state(&self, plan: &ContainerPlan) -> anyhow::Result<State> {
+    fn state(&self, plan: &ContainerPlan) -> anyhow::Result<ProcessState> {
         BundleDir(self.container(plan)).state()?.context("never started")
     }
 
@@ -178,7 +178,7 @@ async fn start(driver: &EmbeddedDriver, plan: &ContainerPlan) -> Result<Running,
 /// Runs a container to its end and returns its output.
 async fn output(driver: &EmbeddedDriver, plan: &ContainerPlan) -> anyhow::Result<Vec<String>> {
     start(driver, plan).await?;
-    tokio::time::timeout(PATIENCE, driver.wait(plan.task)).await??;
+    tokio::time::timeout(TIMEOUT, driver.wait(plan.task)).await??;
     let lines: Vec<_> = driver.logs(plan.task, LogQuery::default()).await?.collect().await;
     lines.into_iter().map(|line| Ok(String::from_utf8_lossy(&line?.bytes).trim_end().to_owned())).collect()
 }
@@ -388,7 +388,9 @@ fn a_container_that_writes_too_much_is_ended_and_its_files_are_removed() {
     isolated(async {
         let (node, driver) = Node::new().await?;
         drop(driver);
-        let driver = EmbeddedDriver::open_alone(EmbeddedConfig { write_limit_bytes: 4 << 20, ..node.config() }).await?;
+        let driver =
+            EmbeddedDriver::open_with_new_storage(EmbeddedConfig { write_limit_bytes: 4 << 20, ..node.config() })
+                .await?;
         let write = |file: &str| format!("busybox dd if=/dev/zero of={file} bs=1M count=5; busybox sleep 1000");
         let mut modest = node.plan(1, &write("/data/file"));
         let greedy = node.plan(2, &write("/file"));
@@ -397,7 +399,7 @@ fn a_container_that_writes_too_much_is_ended_and_its_files_are_removed() {
         modest.spec.mounts.push(Mount { kind: MountKind::Volume, source, target, ..Mount::default() });
         start(&driver, &modest).await?;
         let written = node.data.path().join("volumes/data/_data/file");
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !fs::metadata(&written).is_ok_and(|file| file.len() == 5 << 20) {
             ensure!(Instant::now() < deadline, "the volume was not written");
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -406,7 +408,7 @@ fn a_container_that_writes_too_much_is_ended_and_its_files_are_removed() {
         let exit = tokio::select! {
             biased;
             exit = driver.wait(modest.task) => anyhow::bail!("its volume counted: {exit:?}"),
-            exit = tokio::time::timeout(PATIENCE, driver.wait(greedy.task)) => exit??,
+            exit = tokio::time::timeout(TIMEOUT, driver.wait(greedy.task)) => exit??,
         };
         ensure!(exit.code == 137 && exit.error.starts_with("wrote more than 4MiB"), "{exit:?}");
         ensure!(fs::read_dir(node.container(&greedy).join("upper"))?.count() == 0, "its files are left");
@@ -435,7 +437,7 @@ fn a_read_only_container_writes_nowhere() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_container_is_not_protected_as_its_daemon_is() {
+fn a_container_does_not_inherit_the_daemons_oom_score() {
     isolated(async {
         let (node, driver) = Node::new().await?;
         let score = Path::new("/proc/self/oom_score_adj");
@@ -450,13 +452,13 @@ fn a_container_is_not_protected_as_its_daemon_is() {
 
 #[test]
 #[ignore = "needs root"]
-fn limits_are_kept() {
+fn resource_limits_are_enforced() {
     isolated(async {
         let (node, driver) = Node::new().await?;
         let mut plan = node.plan(1, "x=$(busybox yes | busybox head -c 200000000); echo $x");
         plan.limits.memory_bytes = 32 << 20;
         start(&driver, &plan).await?;
-        let exit = tokio::time::timeout(PATIENCE, driver.wait(plan.task)).await??;
+        let exit = tokio::time::timeout(TIMEOUT, driver.wait(plan.task)).await??;
         ensure!(exit.code == 137 && exit.error == "out of memory", "{exit:?}");
 
         if cgroup::limits_swap() {
@@ -473,7 +475,7 @@ fn limits_are_kept() {
         ensure!(lines.iter().any(|line| line.contains("can't fork")), "{lines:?}");
 
         drop(driver);
-        let driver = EmbeddedDriver::open_alone(EmbeddedConfig { processes: 7, ..node.config() }).await?;
+        let driver = EmbeddedDriver::open_with_new_storage(EmbeddedConfig { processes: 7, ..node.config() }).await?;
         for (number, own, want) in [(4, 0, "7"), (5, 9, "9")] {
             let mut plan = node.plan(number, "cat /sys/fs/cgroup/pids/pids.max || cat /sys/fs/cgroup/pids.max");
             plan.limits.pids = own;
@@ -486,7 +488,7 @@ fn limits_are_kept() {
 
 /// Sends a request to a web server, which may not listen yet.
 fn get(address: std::net::IpAddr) -> anyhow::Result<String> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match TcpStream::connect((address, 80)) {
             Ok(mut stream) => {
@@ -552,9 +554,9 @@ fn leftovers_of_another_node_or_a_crash_are_removed() {
         let state = node.state(&plan)?;
         let mut config = node.config();
         config.cluster = shoal_protocol::ClusterId(1);
-        let driver = EmbeddedDriver::open_alone(config).await?;
+        let driver = EmbeddedDriver::open_with_new_storage(config).await?;
         ensure!(driver.list().await?.is_empty());
-        ensure!(!state.container.lives()?, "a container of another cluster still runs");
+        ensure!(!state.container.is_alive()?, "a container of another cluster still runs");
         node.close(driver).await
     });
 }
@@ -579,7 +581,7 @@ fn without_root_it_names_the_other_driver() {
                 processes: 0,
                 write_limit_bytes: 0,
             };
-            EmbeddedDriver::open_alone(config).await.err().map(|error| error.to_string())
+            EmbeddedDriver::open_with_new_storage(config).await.err().map(|error| error.to_string())
         })
     });
     let error = run.join().unwrap().expect("refused");

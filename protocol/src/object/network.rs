@@ -12,7 +12,8 @@ use super::SPEC_BYTES_MAX;
 use crate::id::{ClusterId, ObjectId};
 use crate::ipv6::Ipv6Subnet;
 use crate::json::Unsupported;
-use crate::spec::validate::{self, invalid, unsupported};
+use crate::spec::encoding;
+use crate::spec::error::{invalid, unsupported};
 use crate::spec::{NodeNetwork, SpecError, is_zero, validate_name};
 use crate::subnet::Subnet;
 
@@ -184,18 +185,18 @@ pub struct IpamConfig {
 impl NetworkRequest {
     /// Parses a request from a user or from a stored record.
     pub fn read(json: &str) -> Result<Self, SpecError> {
-        validate::read(json, SPEC_BYTES_MAX)
+        encoding::read(json, SPEC_BYTES_MAX)
     }
 
     /// Returns the request as the JSON that is stored.
     pub fn to_json(&self) -> String {
-        validate::to_json(self)
+        encoding::to_json(self)
     }
 
     /// Returns the IPv6 block of the network with this identifier; `None` if the network has no IPv6.
     pub fn ipv6(&self, id: ObjectId) -> Option<Ipv6Subnet> {
         let named = self.ipam.config.iter().find_map(|config| config.subnet.parse().ok());
-        self.enable_ipv6.then(|| named.unwrap_or_else(|| Ipv6Subnet::of_network(id)))
+        self.enable_ipv6.then(|| named.unwrap_or_else(|| Ipv6Subnet::default_for(id)))
     }
 
     /// Returns the MTU that the user chose, in bytes.
@@ -230,10 +231,10 @@ impl NetworkSpec {
             return unsupported(&format!("without Docker Engine, networks with the driver '{}' are", request.driver));
         }
         if request.name.trim().is_empty() || request.name.len() > LOCAL_NAME_BYTES_MAX {
-            return invalid(format!("a network's name has 1 to {LOCAL_NAME_BYTES_MAX} bytes"));
+            return invalid(format!("a network's name must have 1 to {LOCAL_NAME_BYTES_MAX} bytes"));
         }
         if request.name.contains(|char: char| char.is_whitespace() || char.is_control()) {
-            return invalid(format!("invalid name: {:?} has white space", request.name));
+            return invalid(format!("invalid name: {:?} contains white space", request.name));
         }
         Self::from_request(request.clone())
     }
@@ -272,7 +273,7 @@ fn check_ipv6(request: &NetworkRequest) -> Result<(), SpecError> {
     for (is_given, what) in [
         (configs.next().is_some(), "several IPv6 subnets in a network are"),
         (!ip_range.is_empty(), "the IPRange of an IPv6 subnet is"),
-        (auxiliary_addresses.is_given, "AuxiliaryAddresses of a subnet is"),
+        (auxiliary_addresses.is_set, "AuxiliaryAddresses of a subnet is"),
     ] {
         if is_given {
             return unsupported(what);
@@ -287,7 +288,7 @@ fn check_ipv6(request: &NetworkRequest) -> Result<(), SpecError> {
     if !(0x0100..0xfe80).contains(&block.first().segments()[0]) {
         return invalid(format!("invalid subnet: {block} has no addresses for containers"));
     }
-    if !gateway.is_empty() && !gateway.parse().is_ok_and(|gateway| block.holds(gateway)) {
+    if !gateway.is_empty() && !gateway.parse().is_ok_and(|gateway| block.contains(gateway)) {
         return invalid(format!("no matching subnet for gateway {gateway}"));
     }
     Ok(())
@@ -307,7 +308,7 @@ fn read_ipam(ipam: &Ipam) -> Result<Vec<Block>, SpecError> {
     let blocks: Vec<Block> =
         ipam.config.iter().filter(|config| !is_ipv6(config)).map(read_block).collect::<Result<_, _>>()?;
     if blocks.len() > BLOCKS_MAX {
-        return invalid(format!("{} subnets are more than the limit of {BLOCKS_MAX}", blocks.len()));
+        return invalid(format!("{} subnets exceed the limit of {BLOCKS_MAX}", blocks.len()));
     }
     for (number, block) in blocks.iter().enumerate() {
         if blocks[..number].iter().any(|other| other.subnet.overlaps(block.subnet)) {
@@ -319,7 +320,7 @@ fn read_ipam(ipam: &Ipam) -> Result<Vec<Block>, SpecError> {
 
 fn read_block(config: &IpamConfig) -> Result<Block, SpecError> {
     let IpamConfig { subnet, ip_range: range, gateway, auxiliary_addresses } = config;
-    if auxiliary_addresses.is_given {
+    if auxiliary_addresses.is_set {
         return unsupported("AuxiliaryAddresses of a subnet is");
     }
     let block = |what: &str, text: &str| {
@@ -342,7 +343,7 @@ fn read_block(config: &IpamConfig) -> Result<Block, SpecError> {
             text.parse().map_err(|_| SpecError::Invalid(format!("invalid gateway: '{text}' is not an IPv4 address")))?
         }
     };
-    if !subnet.holds(gateway) {
+    if !subnet.contains(gateway) {
         return invalid(format!("no matching subnet for gateway {gateway}"));
     }
     Ok(Block { subnet, range, gateway })
@@ -438,7 +439,7 @@ mod tests {
             let request = NetworkRequest::read(&format!("{{{}}}", &more[1..])).unwrap();
             Ok::<_, String>((spec, request.ipv6(ObjectId(1)).unwrap().to_string()))
         };
-        let derived = Ipv6Subnet::of_network(ObjectId(1)).to_string();
+        let derived = Ipv6Subnet::default_for(ObjectId(1)).to_string();
         let named = "fd00:1::/64".to_owned();
         let invalid = |text: &str| Err(text.to_owned());
         for (config, want) in [

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::error::{SpecError, invalid, unsupported};
 use super::node_loss::{RESCHEDULE, WAIT};
-use super::validate::{SpecError, invalid, unsupported};
 use super::{LogDriver, is_zero};
 use crate::json::Unsupported;
 
@@ -40,8 +40,8 @@ pub struct ClusterSpec {
     /// The data path port of [`InitRequest`], only kept to be shown: tasks' traffic uses the port between nodes.
     #[serde(skip_serializing_if = "is_zero")]
     pub data_path_port: u32,
-    /// The rule for a task with data on a lost node, unless its service has one: [`WAIT`] or [`RESCHEDULE`]. Empty in a
-    /// cluster from before 0.3, which reschedules. Docker's API lacks this field, so it is not shown there.
+    /// The default policy for a task with data on a lost node: [`WAIT`] or [`RESCHEDULE`]. Empty in clusters from
+    /// before 0.3, which reschedule. Docker's API lacks this field, so it is not shown there.
     #[serde(skip_serializing_if = "is_zero")]
     pub on_node_loss: String,
 }
@@ -123,8 +123,8 @@ pub struct EncryptionConfig {
 }
 
 impl ClusterSpec {
-    /// Returns the shown settings of a new cluster. Source: Docker Engine 20.10, as captured.
-    pub fn of_swarm() -> Self {
+    /// Returns the settings that Swarm shows for a new cluster. Source: Docker Engine 20.10, as captured.
+    pub fn swarm_default() -> Self {
         let raft = Raft {
             snapshot_interval: 10_000,
             keep_old_snapshots: Some(0),
@@ -150,8 +150,8 @@ impl ClusterSpec {
         }
         let ca = &self.ca_config;
         for (is_given, what) in [
-            (ca.external_cas.is_given, "an external CA (--external-ca) is"),
-            (ca.signing_ca_cert.is_given || ca.signing_ca_key.is_given, "a custom root CA (--ca-cert, --ca-key) is"),
+            (ca.external_cas.is_set, "an external CA (--external-ca) is"),
+            (ca.signing_ca_cert.is_set || ca.signing_ca_key.is_set, "a custom root CA (--ca-cert, --ca-key) is"),
             (self.task_defaults.log_driver.is_some(), "a log driver for all services is"),
         ] {
             if is_given {
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn zero_values_leave_the_settings_as_they_are() {
-        let mut kept = ClusterSpec::of_swarm();
+        let mut kept = ClusterSpec::swarm_default();
         let sent =
             r#"{"Raft":{"SnapshotInterval":5000},"Labels":{"a":"b"},"Orchestration":{"TaskHistoryRetentionLimit":23}}"#;
         kept.merge(&read(sent));
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_somebody_would_rely_on_is_refused() {
+    fn only_unsupported_settings_with_an_effect_are_refused() {
         for (json, want) in [
             (r#"{"AcceptancePolicy":{"Policies":[{"Role":"manager"}]},"Raft":{"ElectionTick":3}}"#, None),
             (r#"{"CAConfig":{"ExternalCAs":[],"SigningCACert":""}}"#, None),

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::error::{invalid, unsupported};
 use super::mount::clean_path;
-use super::validate::{invalid, unsupported};
 use super::{ContainerSpec, SpecError};
 use crate::json::Unsupported;
 use crate::object::Kind;
@@ -155,12 +155,12 @@ pub(super) fn validate(container: &ContainerSpec) -> Result<(), SpecError> {
         }
         file.owner_and_mode()?;
     }
-    if container.configs.iter().any(|config| config.runtime.is_given) {
+    if container.configs.iter().any(|config| config.runtime.is_set) {
         return unsupported("configs that are not mounted as files are");
     }
     for (what, count) in [("secrets", container.secrets.len()), ("configs", container.configs.len())] {
         if count > FILES_MAX {
-            return invalid(format!("ContainerSpec: {count} {what} are more than the limit of {FILES_MAX}"));
+            return invalid(format!("ContainerSpec: {count} {what} exceed the limit of {FILES_MAX}"));
         }
     }
     Ok(())
@@ -227,6 +227,6 @@ mod tests {
             assert_eq!(parse(&container).unwrap_err(), want, "{container}");
         }
         let many: Vec<String> = (0..=FILES_MAX).map(|number| secret("s", &number.to_string())).collect();
-        assert!(parse(&secrets(&many.join(","))).unwrap_err().contains("more than the limit of 128"));
+        assert!(parse(&secrets(&many.join(","))).unwrap_err().contains("exceed the limit of 128"));
     }
 }

@@ -5,16 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde::Deserialize;
 
+use super::encoding::{read, to_json};
+use super::error::{SpecError, invalid, unsupported};
 use super::{
     ContainerSpec, EndpointMode, FailureAction, Limits, ModeKind, NodeSpec, OnNodeLoss, PublishMode, Runtime,
     SPEC_BYTES_MAX, ServiceSpec, TaskTemplate, Transport, UpdateConfig, container, generic, health, mount, templates,
 };
 use crate::image::Reference;
-use crate::json;
 
 /// Upper bound on the networks of one service.
 pub const NETWORKS_MAX: usize = 32;
@@ -30,26 +29,6 @@ pub const NANO_CPUS_MIN: u64 = 1_000_000;
 
 /// Upper bound on the length of a service's name, which is a DNS label.
 pub const NAME_CHARS_MAX: usize = 63;
-
-/// The reasons to refuse a spec.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum SpecError {
-    /// The spec contradicts itself or has an invalid value.
-    #[error("{0}")]
-    Invalid(String),
-    /// The spec requests something that is not supported. The text is the subject with its verb, such as
-    /// `networks are`.
-    #[error("{0} not supported yet")]
-    Unsupported(String),
-}
-
-pub(crate) fn invalid<T>(message: impl Into<String>) -> Result<T, SpecError> {
-    Err(SpecError::Invalid(message.into()))
-}
-
-pub(crate) fn unsupported<T>(what: &str) -> Result<T, SpecError> {
-    Err(SpecError::Unsupported(what.to_owned()))
-}
 
 impl ServiceSpec {
     /// Parses a spec from a user. Refuses malformed, invalid and unsupported ones.
@@ -80,11 +59,11 @@ impl NodeSpec {
     pub fn parse(json: &str) -> Result<Self, SpecError> {
         #[derive(Default, Deserialize)]
         #[serde(default, rename_all = "PascalCase")]
-        struct Words {
+        struct RequiredFields {
             role: String,
             availability: String,
         }
-        let Words { role, availability } = read(json, SPEC_BYTES_MAX)?;
+        let RequiredFields { role, availability } = read(json, SPEC_BYTES_MAX)?;
         for (field, word, words) in
             [("Role", role, &["worker", "manager"][..]), ("Availability", availability, &["active", "pause", "drain"])]
         {
@@ -111,29 +90,11 @@ pub fn read_template(json: &str) -> Result<TaskTemplate, SpecError> {
     read(json, SPEC_BYTES_MAX)
 }
 
-/// Parses JSON of at most `limit` bytes.
-pub(crate) fn read<T: DeserializeOwned>(json: &str, limit: usize) -> Result<T, SpecError> {
-    if json.len() > limit {
-        return invalid(format!("spec of {} bytes is larger than the limit of {limit}", json.len()));
-    }
-    let value: Value =
-        serde_json::from_str(json).map_err(|error| SpecError::Invalid(format!("spec is not JSON: {error}")))?;
-    if !value.is_object() {
-        return invalid("spec is not a JSON object");
-    }
-    json::read_value(value).map_err(|error| SpecError::Invalid(format!("spec is malformed: {error}")))
-}
-
 impl TaskTemplate {
     /// Returns the template as the JSON that is stored with each task.
     pub fn to_json(&self) -> String {
         to_json(self)
     }
-}
-
-/// Returns a spec as JSON. This cannot fail, because specs consist of texts, numbers, lists and maps with text keys.
-pub(crate) fn to_json<T: Serialize>(spec: &T) -> String {
-    serde_json::to_string(spec).unwrap_or_default()
 }
 
 /// Checks the values of a service's spec.
@@ -167,7 +128,7 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     validate_mode(spec)?;
     let networks = spec.networks().len();
     if networks > NETWORKS_MAX {
-        return invalid(format!("{networks} networks are more than the limit of {NETWORKS_MAX}"));
+        return invalid(format!("{networks} networks exceed the limit of {NETWORKS_MAX}"));
     }
     if let Some(policy) = &spec.update_config {
         validate_update(policy, "update")?;
@@ -201,15 +162,15 @@ fn refuse_unsupported(template: &TaskTemplate) -> Result<(), SpecError> {
         (template.resources.swap_bytes, "swap limits are"),
         (template.resources.memory_swappiness, "memory swappiness is"),
     ];
-    parts.into_iter().find(|(part, _)| part.is_given).map_or(Ok(()), |(_, what)| unsupported(what))
+    parts.into_iter().find(|(part, _)| part.is_set).map_or(Ok(()), |(_, what)| unsupported(what))
 }
 
 /// Checks that a name is a DNS label. Underscores are allowed, as in SwarmKit, because stacks name their services
 /// `stack_service`.
 pub(crate) fn validate_name(name: &str) -> Result<(), SpecError> {
-    let ends_well = |char: Option<char>| char.is_some_and(|char| char.is_ascii_alphanumeric());
-    let all_fit = name.chars().all(|char| char.is_ascii_alphanumeric() || char == '-' || char == '_');
-    if !all_fit || !ends_well(name.chars().next()) || !ends_well(name.chars().next_back()) {
+    let is_alphanumeric = |char: Option<char>| char.is_some_and(|char| char.is_ascii_alphanumeric());
+    let has_valid_chars = name.chars().all(|char| char.is_ascii_alphanumeric() || char == '-' || char == '_');
+    if !has_valid_chars || !is_alphanumeric(name.chars().next()) || !is_alphanumeric(name.chars().next_back()) {
         return invalid("name must be valid as a DNS name component");
     }
     if name.len() > NAME_CHARS_MAX {
@@ -230,7 +191,7 @@ fn validate_resources(nano_cpus: u64, memory_bytes: u64) -> Result<(), SpecError
 }
 
 fn validate_mode(spec: &ServiceSpec) -> Result<(), SpecError> {
-    if spec.mode.given() > 1 {
+    if spec.mode.count_set() > 1 {
         return invalid("must specify only one service mode");
     }
     if spec.mode.is_job() && spec.update_config.is_some() {
@@ -241,10 +202,10 @@ fn validate_mode(spec: &ServiceSpec) -> Result<(), SpecError> {
     }
     match spec.mode.kind() {
         ModeKind::Replicated { replicas } if replicas > REPLICAS_MAX => {
-            invalid(format!("{replicas} replicas are more than the limit of {REPLICAS_MAX}"))
+            invalid(format!("{replicas} replicas exceed the limit of {REPLICAS_MAX}"))
         }
         ModeKind::ReplicatedJob { completions, .. } if completions > REPLICAS_MAX => {
-            invalid(format!("{completions} completions are more than the limit of {REPLICAS_MAX}"))
+            invalid(format!("{completions} completions exceed the limit of {REPLICAS_MAX}"))
         }
         ModeKind::ReplicatedJob { completions: 1.., concurrent: 0 } => {
             invalid("a job whose tasks may not run never completes: MaxConcurrent must be at least 1")

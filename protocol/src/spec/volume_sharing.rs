@@ -1,7 +1,8 @@
-//! The meaning of a named volume that several tasks mount.
+//! Volume sharing: whether tasks that mount the same named volume have to run on one node.
 //!
-//! A volume is a directory of one node, so tasks see the same files only if they run on that node. Services that have
-//! one task at a time do so by themselves. A service with more says with a label whether its replicas stay together.
+//! A volume is a directory of one node, so tasks see the same files only if they run on that node. Services with a
+//! single task share their volumes by default. For a service with more tasks, a label decides whether its replicas are
+//! colocated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +20,7 @@ pub const PER_REPLICA: &str = "per-replica";
 /// Checks the value of [`VOLUMES`].
 pub(super) fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     let is_global = matches!(spec.mode.kind(), ModeKind::Global | ModeKind::GlobalJob);
-    let reason = match chosen(&spec.labels) {
+    let reason = match label_value(&spec.labels) {
         Some(SHARED) if is_global => {
             "a global service runs on each node, so its tasks cannot share a volume".to_owned()
         }
@@ -30,7 +31,7 @@ pub(super) fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
 }
 
 /// Returns the value of [`VOLUMES`].
-pub fn chosen(labels: &BTreeMap<String, String>) -> Option<&str> {
+pub fn label_value(labels: &BTreeMap<String, String>) -> Option<&str> {
     labels.get(VOLUMES).map(String::as_str)
 }
 
@@ -38,20 +39,21 @@ impl ServiceSpec {
     /// Returns the mounts of volumes that are on a node's disk and have the same name for each task.
     pub fn common_mounts(&self) -> impl Iterator<Item = &Mount> {
         let mounts = self.task_template.container_spec.mounts.iter();
-        mounts.filter(|mount| mount.is_kept_by_node() && !mount.source.contains("{{"))
+        mounts.filter(|mount| mount.is_local_volume() && !mount.source.contains("{{"))
     }
 
-    /// Returns true if the service means one volume by each name, and not one on each node.
+    /// Returns true if each volume name means a single volume in the cluster, rather than one on each node.
     pub fn shares_volumes(&self) -> bool {
-        match (chosen(&self.labels), self.tasks_at_once()) {
+        match (label_value(&self.labels), self.tasks_at_once()) {
             (Some(PER_REPLICA), _) | (_, None) => false,
             (label, Some(tasks)) => tasks <= 1 || label == Some(SHARED),
         }
     }
 
-    /// Returns the volumes of which replicas on different nodes get one each, although the user has not asked for that.
+    /// Returns the volumes that would exist once for each node with a replica, although the user has not asked for
+    /// that.
     pub fn split_volumes(&self) -> BTreeSet<&str> {
-        let is_split = chosen(&self.labels).is_none() && self.tasks_at_once().is_some_and(|tasks| tasks > 1);
+        let is_split = label_value(&self.labels).is_none() && self.tasks_at_once().is_some_and(|tasks| tasks > 1);
         self.common_mounts().filter(|_| is_split).map(|mount| mount.source.as_str()).collect()
     }
 

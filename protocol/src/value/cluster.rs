@@ -49,8 +49,8 @@ pub struct ClusterObject {
     /// The root's private key, the join secrets and the unlock key, encrypted with the managers' key.
     #[serde(with = "serde_bytes")]
     pub sealed: Vec<u8>,
-    /// JSON of the other settings, as a [`ClusterSpec`]; empty while they are those of [`ClusterSpec::of_swarm`]. All
-    /// but [`ClusterSpec::on_node_loss`] are only kept to be shown.
+    /// JSON of the other settings, as a [`ClusterSpec`]; empty while they are those of [`ClusterSpec::swarm_default`].
+    /// All but [`ClusterSpec::on_node_loss`] are only kept to be shown.
     pub shown: String,
 }
 
@@ -58,7 +58,7 @@ impl ClusterObject {
     /// Returns the settings that are stored as JSON.
     pub fn shown(&self) -> ClusterSpec {
         // The stored JSON was written by the same type, so reading it does not fail.
-        if self.shown.is_empty() { ClusterSpec::of_swarm() } else { json::read(&self.shown).unwrap_or_default() }
+        if self.shown.is_empty() { ClusterSpec::swarm_default() } else { json::read(&self.shown).unwrap_or_default() }
     }
 
     /// Returns true if a task with data on a lost node waits for it, unless its service has a policy.
@@ -66,14 +66,14 @@ impl ClusterObject {
         self.shown().on_node_loss == WAIT
     }
 
-    /// Has tasks wait for their data, unless another rule was chosen.
+    /// Sets the node loss policy to [`WAIT`] unless one is set.
     #[must_use]
-    pub fn with_default_rule(self) -> Self {
+    pub fn with_default_node_loss_policy(self) -> Self {
         let mut spec = self.shown();
         if spec.on_node_loss.is_empty() {
             WAIT.clone_into(&mut spec.on_node_loss);
         }
-        Self { shown: crate::spec::validate::to_json(&spec), ..self }
+        Self { shown: crate::spec::encoding::to_json(&spec), ..self }
     }
 
     /// Returns the record of a new cluster, whose founder created the managers' key.
@@ -108,11 +108,11 @@ impl ClusterObject {
 
     /// Returns true if a node is known to have the managers' key of this generation: it was encrypted for the node, or
     /// the node reports it.
-    pub fn is_key_known_to(&self, node: NodeId, said: Option<&NodeStatus>) -> bool {
+    pub fn is_key_known_to(&self, node: NodeId, status: Option<&NodeStatus>) -> bool {
         let is_sealed = self.keys.get(&node).is_some_and(|key| !key.is_empty());
-        let says_so =
+        let is_current_manager =
             |granted: RoleGrant| granted.role == Role::Manager && granted.key_generation == self.key_generation;
-        is_sealed || said.is_some_and(|status| says_so(status.granted))
+        is_sealed || status.is_some_and(|status| is_current_manager(status.granted))
     }
 
     /// Returns the number of the unlock key that managers have to encrypt their keys with; `None` if they are not to be
@@ -123,7 +123,7 @@ impl ClusterObject {
 
     /// Returns the next key generation, with the present root among the former ones. The caller fills in the new root
     /// and secrets.
-    pub fn next_edition(&self) -> Self {
+    pub fn next_key_generation(&self) -> Self {
         let roots = std::iter::once(&self.root_pem).chain(&self.former_roots);
         Self {
             former_roots: roots.take(FORMER_ROOTS_MAX).cloned().collect(),

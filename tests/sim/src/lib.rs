@@ -12,13 +12,14 @@ use rand::{RngExt, SeedableRng};
 use shoal_control::core::{Action, Event, Faults, Notice, RequestId};
 use shoal_control::renewal::Source;
 use shoal_control::task::DriverReport;
-use shoal_control::wiring::MESH_LIMIT_DEFAULT;
+use shoal_control::topology::MESH_LIMIT_DEFAULT;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::Role;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{Level, NodeId, Now, TaskId, Time, WallTime};
 
+pub mod bootstrap;
 mod certificates;
 pub mod check;
 pub mod clocks;
@@ -26,7 +27,6 @@ mod containers;
 mod counts;
 pub mod cuts;
 mod faults;
-pub mod founding;
 pub mod host;
 mod links;
 pub mod outage;
@@ -71,7 +71,7 @@ impl Options {
             faults: Faults::default(),
             loss_percent: 0,
             delay_max: Duration::from_millis(20),
-            level: Level::OWN,
+            level: Level::CURRENT,
             mesh_limit: MESH_LIMIT_DEFAULT,
         }
     }
@@ -168,7 +168,7 @@ impl Sim {
     /// # Panics
     /// Panics if the nodes cannot form a cluster, since there is nothing to test then.
     pub fn new(options: Options) -> Self {
-        trace::tell_if_wanted();
+        trace::enable_from_env();
         let mut sim = Self {
             options,
             now: Time(1_000),
@@ -238,7 +238,7 @@ impl Sim {
     /// Starts the first host. Its cluster lists the hosts from `listed_from` on.
     fn found(&mut self, listed_from: usize) {
         let workers = self.hosts[listed_from..].iter().map(|host| host.id);
-        let (mut records, leases) = founding::records(self.hosts[0].id, workers, WallTime(WALL_START));
+        let (mut records, leases) = bootstrap::records(self.hosts[0].id, workers, WallTime(WALL_START));
         records.retain(|record| record.level() <= self.options.level);
         self.hosts[0].disk_init(records, leases);
         self.start(0);
@@ -278,7 +278,7 @@ impl Sim {
         self.hosts[index].start(seed, self.options, now);
         let found = self.hosts[index].containers();
         let life = self.hosts[index].life;
-        self.queue(Duration::ZERO, index, MemberEvent::Event { life, event: Box::new(Event::Found(found)) });
+        self.queue(Duration::ZERO, index, MemberEvent::Event { life, event: Box::new(Event::ContainersFound(found)) });
         self.wake_now(index);
         self.perform(index);
         for other in 0..self.hosts.len() {
@@ -373,7 +373,7 @@ impl Sim {
             }
             MemberEvent::Disk { life, token, batch }
                 if life == host.life
-                    && batch.room.is_lacking(!batch.records.is_empty())
+                    && batch.space.is_refused_when_full(!batch.records.is_empty())
                     && self.full.contains(&node) =>
             {
                 host.handle(Event::PersistFailed { token, error: "full".to_owned() }, now);
@@ -414,7 +414,9 @@ impl Sim {
             let life = self.hosts[index].life;
             match action {
                 Action::Send { to, message, .. } if self.has_met(index, to) => self.send(index, to, message),
-                Action::Spread { to, message } => to.into_iter().for_each(|to| self.send(index, to, message.clone())),
+                Action::Broadcast { to, message } => {
+                    to.into_iter().for_each(|to| self.send(index, to, message.clone()))
+                }
                 Action::Peers { known, far, .. } => self.keep_links(index, known.into_keys().collect(), &far),
                 Action::Persist { token, batch } => {
                     let longest = self.slow.get(&index).copied().unwrap_or(5);
@@ -440,8 +442,8 @@ impl Sim {
                     self.trust(index, trust);
                 }
                 Action::Probe { node, request, .. } => self.probe(index, node, request),
-                Action::Rotate => self.rotate(index),
-                Action::Succeed => self.succeed(index),
+                Action::RotateKeys => self.rotate(index),
+                Action::BeginLineage => self.succeed(index),
                 Action::Removed => self.hosts[index].crash(true),
             }
         }

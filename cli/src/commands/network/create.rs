@@ -11,8 +11,8 @@ use shoal_protocol::subnet::Subnet;
 
 use crate::client::Client;
 use crate::error::CliError;
+use crate::flags::service::change_labels;
 use crate::output::print;
-use crate::spec::change_labels;
 
 /// Flags of `network create`.
 #[derive(Debug, clap::Args)]
@@ -56,10 +56,10 @@ enum Block {
 }
 
 impl Block {
-    fn holds(self, address: IpAddr) -> bool {
+    fn contains(self, address: IpAddr) -> bool {
         match (self, address) {
-            (Self::Ipv4(block), IpAddr::V4(address)) => block.holds(address),
-            (Self::Ipv6(block), IpAddr::V6(address)) => block.holds(address),
+            (Self::Ipv4(block), IpAddr::V4(address)) => block.contains(address),
+            (Self::Ipv6(block), IpAddr::V6(address)) => block.contains(address),
             (Self::Ipv4(_), IpAddr::V6(_)) | (Self::Ipv6(_), IpAddr::V4(_)) => false,
         }
     }
@@ -127,7 +127,7 @@ fn ipam(subnets: &[Block], ranges: &[Subnet], gateways: &[IpAddr]) -> Result<Vec
         }
     }
     for gateway in gateways {
-        let place = subnets.iter().position(|subnet| subnet.holds(*gateway));
+        let place = subnets.iter().position(|subnet| subnet.contains(*gateway));
         let place = place.ok_or_else(|| format!("no matching subnet for gateway {gateway}"))?;
         let other = std::mem::replace(&mut config[place].gateway, gateway.to_string());
         if !other.is_empty() {

@@ -2,15 +2,15 @@
 
 use serde::Serialize;
 use shoal_protocol::docker_api::Service;
-use shoal_protocol::natural::sort_by_name;
+use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::spec::{ModeKind, PublishMode};
 
 use crate::client::Client;
 use crate::commands::tasks::image_name;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
+use crate::flags::ports;
 use crate::output::{ListArgs, Listing, print, short_id};
-use crate::ports;
 
 /// Flags of `service ls`.
 #[derive(Debug, clap::Args)]

@@ -8,17 +8,17 @@ use shoal_protocol::words::{self, Dialect};
 use crate::client::{Client, escape};
 use crate::commands::service::{WaitArgs, warn, warn_of_split_volumes};
 use crate::error::CliError;
-use crate::files::{self, FileFlag};
-use crate::given::set;
-use crate::mounts::{self, MountFlag};
-use crate::networks::{self, NetworkFlag};
+use crate::flags::container::ChangedSettingArgs;
+use crate::flags::mounts::{self, MountFlag};
+use crate::flags::networks::{self, NetworkFlag};
+use crate::flags::optional::set;
+use crate::flags::placement::ChangedPlacementArgs;
+use crate::flags::ports::Publish;
+use crate::flags::secrets::{self, FileFlag};
+use crate::flags::service::{self, SpecArgs};
 use crate::output::print;
-use crate::placement::ChangedPlacementArgs;
-use crate::ports::Publish;
 use crate::progress::{self, Asked};
 use crate::registry::{self, RegistryArgs};
-use crate::settings::ChangedSettingArgs;
-use crate::spec::{self, SpecArgs};
 
 /// Flags of `service update`.
 #[derive(Debug, clap::Args)]
@@ -66,13 +66,13 @@ pub(crate) struct UpdateArgs {
     #[arg(long, value_name = "TARGET")]
     mount_rm: Vec<String>,
     /// Add or update a secret on a service
-    #[arg(long, value_parser = files::secret, value_name = "SECRET")]
+    #[arg(long, value_parser = secrets::secret, value_name = "SECRET")]
     secret_add: Vec<FileFlag>,
     /// Remove a secret
     #[arg(long, value_name = "NAME")]
     secret_rm: Vec<String>,
     /// Add or update a config file on a service
-    #[arg(long, value_parser = files::config, value_name = "CONFIG")]
+    #[arg(long, value_parser = secrets::config, value_name = "CONFIG")]
     config_add: Vec<FileFlag>,
     /// Remove a configuration file
     #[arg(long, value_name = "NAME")]
@@ -105,7 +105,7 @@ pub(crate) struct UpdateArgs {
 
 /// Flags of `service rollback` and `restart`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct OneArgs {
+pub(crate) struct SingleServiceArgs {
     #[command(flatten)]
     wait: WaitArgs,
     /// Service name or ID
@@ -118,10 +118,10 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
     let mut spec = service.spec.clone();
     let networks = spec.networks().to_vec();
     let template = &mut spec.task_template;
-    let secrets = files::resolve(client, Kind::Secret, &args.secret_add).await?;
-    files::change_secrets(&mut template.container_spec, &args.secret_rm, secrets);
-    let configs = files::resolve(client, Kind::Config, &args.config_add).await?;
-    files::change_configs(&mut template.container_spec, &args.config_rm, configs);
+    let secrets = secrets::resolve(client, Kind::Secret, &args.secret_add).await?;
+    secrets::change_secrets(&mut template.container_spec, &args.secret_rm, secrets);
+    let configs = secrets::resolve(client, Kind::Config, &args.config_add).await?;
+    secrets::change_configs(&mut template.container_spec, &args.config_rm, configs);
     if !args.network_rm.is_empty() || !args.network_add.is_empty() {
         let mut gone = Vec::new();
         for name in &args.network_rm {
@@ -150,25 +150,25 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
         Asked::Beside if resolves && registry::has_new_image(client, &service.id).await? => Asked::Forward,
         asked => asked,
     };
-    let sent = Sent { service: Service { spec, ..service }, asked, auth, unpinned, resolves };
+    let sent = UpdateRequest { service: Service { spec, ..service }, asked, auth, unpinned, resolves };
     send(client, sent, &args.service, args.wait).await
 }
 
 /// Restores a service's previous spec and waits until the service has converged.
-pub(crate) async fn run_rollback(client: &Client, args: OneArgs) -> Result<(), CliError> {
+pub(crate) async fn run_rollback(client: &Client, args: SingleServiceArgs) -> Result<(), CliError> {
     let service = read(client, &args.service).await?;
-    let sent = Sent { service, asked: Asked::Back, auth: None, unpinned: None, resolves: false };
+    let sent = UpdateRequest { service, asked: Asked::Back, auth: None, unpinned: None, resolves: false };
     send(client, sent, &args.service, args.wait).await
 }
 
 /// Replaces all tasks of a service, as an update does, and waits until the service has converged.
-pub(crate) async fn run_restart(client: &Client, args: OneArgs) -> Result<(), CliError> {
+pub(crate) async fn run_restart(client: &Client, args: SingleServiceArgs) -> Result<(), CliError> {
     let mut service = read(client, &args.service).await?;
     let template = &mut service.spec.task_template;
     template.force_update = template.force_update.wrapping_add(1);
     send(
         client,
-        Sent { service, asked: Asked::Forward, auth: None, unpinned: None, resolves: false },
+        UpdateRequest { service, asked: Asked::Forward, auth: None, unpinned: None, resolves: false },
         &args.service,
         args.wait,
     )
@@ -180,7 +180,7 @@ pub(super) async fn read(client: &Client, name: &str) -> Result<Service, CliErro
 }
 
 /// The content of an update request.
-pub(super) struct Sent {
+pub(super) struct UpdateRequest {
     /// The service as it was read, with its new spec.
     pub(super) service: Service,
     pub(super) asked: Asked,
@@ -192,8 +192,8 @@ pub(super) struct Sent {
     pub(super) resolves: bool,
 }
 
-pub(super) async fn send(client: &Client, sent: Sent, name: &str, wait: WaitArgs) -> Result<(), CliError> {
-    let Sent { service, asked, auth, unpinned, resolves } = sent;
+pub(super) async fn send(client: &Client, sent: UpdateRequest, name: &str, wait: WaitArgs) -> Result<(), CliError> {
+    let UpdateRequest { service, asked, auth, unpinned, resolves } = sent;
     let id = &service.id;
     let query = match (asked, &auth) {
         (Asked::Back, _) => "&rollback=previous",
@@ -210,10 +210,10 @@ pub(super) async fn send(client: &Client, sent: Sent, name: &str, wait: WaitArgs
 
 fn change(spec: &mut ServiceSpec, args: &UpdateArgs) -> Result<(), CliError> {
     let gone: Vec<PortConfig> = args.publish_rm.iter().flat_map(|publish| publish.0.clone()).collect();
-    spec::change_ports(spec, &gone, &args.publish_add);
-    spec::change_labels(&mut spec.labels, &args.label_rm, &args.label_add);
+    service::change_ports(spec, &gone, &args.publish_add);
+    service::change_labels(&mut spec.labels, &args.label_rm, &args.label_add);
     let template = &mut spec.task_template;
-    spec::change_list(&mut template.placement.constraints, &args.constraint_rm, &args.constraint_add);
+    service::change_list(&mut template.placement.constraints, &args.constraint_rm, &args.constraint_add);
     args.placement.apply(template)?;
     template.force_update = template.force_update.wrapping_add(u64::from(args.force));
     let container = &mut template.container_spec;
@@ -222,8 +222,8 @@ fn change(spec: &mut ServiceSpec, args: &UpdateArgs) -> Result<(), CliError> {
         container.args = words::split(text, Dialect::Flag)
             .map_err(|reason| CliError::Misused(format!("--args '{text}': {reason}")))?;
     }
-    spec::change_env(&mut container.env, &args.env_rm, &spec::env_from_flags(&args.env_add)?);
-    spec::change_labels(&mut container.labels, &args.container_label_rm, &args.container_label_add);
+    service::change_env(&mut container.env, &args.env_rm, &service::env_from_flags(&args.env_add)?);
+    service::change_labels(&mut container.labels, &args.container_label_rm, &args.container_label_add);
     mounts::change(&mut container.mounts, &args.mount_rm, &args.mount_add)?;
     args.settings.apply(container);
     args.spec.apply(spec)

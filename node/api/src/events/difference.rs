@@ -1,11 +1,11 @@
-//! Derives events by comparing the earlier and the present state of an object. Pure.
+//! Derives events by comparing the earlier and the current state of an object. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_protocol::WallTime;
 
-use super::event_message::{Event, Scope};
+use super::message::{Event, Scope};
 
 /// The kinds of cluster objects that have events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,7 +31,7 @@ impl Kind {
 
 /// The properties of an object whose changes are reported to users.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct ObjectState {
     /// The object's name, for the event's attributes.
     pub name: String,
     /// The version of the object, which changes with each write.
@@ -47,15 +47,15 @@ pub struct Facts {
 /// Returns the event for the change of an object, if it changed.
 ///
 /// Writes from before `started`, when this node began to watch, give no event: the node only learns of them now.
-pub fn difference(
+pub fn object_event(
     kind: Kind,
     id: &str,
-    before: Option<&Facts>,
-    after: Option<&Facts>,
+    before: Option<&ObjectState>,
+    after: Option<&ObjectState>,
     started: WallTime,
     now: WallTime,
 ) -> Option<Event> {
-    let event = |action, facts: &Facts, changes: BTreeMap<String, String>, time| {
+    let event = |action, facts: &ObjectState, changes: BTreeMap<String, String>, time| {
         let mut attributes = changes;
         attributes.insert("name".to_owned(), facts.name.clone());
         Some(Event { kind: kind.name(), action, id: id.to_owned(), attributes, scope: Scope::Swarm, time })
@@ -79,7 +79,7 @@ pub fn difference(
 
 /// Returns `<name>.new` and `<name>.old` of the values that changed. Values that disappeared are not reported, as
 /// nothing replaced them.
-fn changes(before: &Facts, after: &Facts) -> BTreeMap<String, String> {
+fn changes(before: &ObjectState, after: &ObjectState) -> BTreeMap<String, String> {
     let mut changes = BTreeMap::new();
     for (name, new) in &after.tracked {
         let old = before.tracked.get(name);
@@ -112,7 +112,7 @@ pub struct Container {
     pub id: String,
     /// The container's labels, image and name, for the event's attributes.
     pub attributes: Arc<BTreeMap<String, String>>,
-    /// The present stage of the container.
+    /// The current stage of the container.
     pub phase: Phase,
     /// Time at which the container reached this stage.
     pub since: WallTime,
@@ -151,8 +151,8 @@ pub fn container_events(before: Option<&Container>, after: Option<&Container>, n
 mod tests {
     use super::*;
 
-    fn facts(index: u64, tracked: &[(&'static str, &str)]) -> Facts {
-        Facts {
+    fn facts(index: u64, tracked: &[(&'static str, &str)]) -> ObjectState {
+        ObjectState {
             name: "web".to_owned(),
             index,
             created: WallTime(100),
@@ -211,13 +211,13 @@ mod tests {
             ("the state of an update is gone", Some(&completed), Some(&scaled), 0, None),
             ("removed", Some(&one), None, 900, Some("999 service remove (name=web)")),
         ] {
-            let event = difference(Kind::Service, "id", before, after, WallTime(started), WallTime(999));
+            let event = object_event(Kind::Service, "id", before, after, WallTime(started), WallTime(999));
             assert_eq!(event.as_ref().map(shown).as_deref(), want, "{name}");
         }
     }
 
     #[test]
-    fn containers_are_made_start_and_die() {
+    fn container_phases_yield_create_start_and_die() {
         let container = |phase| Container {
             id: "c1".to_owned(),
             attributes: Arc::new([("name".to_owned(), "web.1.x".to_owned())].into()),

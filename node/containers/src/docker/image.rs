@@ -11,6 +11,7 @@ use bollard::query_parameters::{
 };
 use bytes::{Bytes, BytesMut};
 use futures::stream::{self, StreamExt, TryStreamExt};
+use shoal_images::sum_progress;
 use shoal_protocol::WallTime;
 use shoal_protocol::image::Reference;
 use shoal_protocol::registry_auth::RegistryAuth;
@@ -18,19 +19,18 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::mpsc;
 
 use super::{create, failed, message, status};
-use crate::driver::images::sum;
-use crate::driver::{Arrived, DriverError, ImageInfo, PULL_MAX, RemovedImage};
+use crate::driver::{DriverError, ImageInfo, PULL_TIMEOUT, PullProgress, RemovedImage};
 
-/// Size in bytes of the pieces in which an archive is read, and upper bound on the pieces that wait for the engine.
+/// Size in bytes of the chunks in which an archive is read, and upper bound on the chunks that wait for the engine.
 const CHUNK_BYTES: usize = 64 * 1024;
 const CHUNKS_MAX: usize = 4;
 
 /// Returns true if the engine has an image.
-pub(super) async fn is_there(docker: &Docker, image: &str) -> Result<bool, DriverError> {
+pub(super) async fn exists(docker: &Docker, image: &str) -> Result<bool, DriverError> {
     match docker.inspect_image(image).await {
         Ok(_) => Ok(true),
         Err(error) if status(&error) == Some(404) => Ok(false),
-        Err(error) => Err(failed("failed to look for the image", error)),
+        Err(error) => Err(failed("failed to inspect the image", error)),
     }
 }
 
@@ -40,19 +40,19 @@ pub(super) async fn pull(
     image: &str,
     auth: Option<&RegistryAuth>,
     hostname: &str,
-    arrived: &Arrived,
+    arrived: &PullProgress,
 ) -> Result<(), DriverError> {
     let missing = |reason| DriverError::NotPulled { image: image.to_owned(), node: hostname.to_owned(), reason };
     let (name, tag) = create::name_and_tag(image);
     let options = CreateImageOptionsBuilder::new().from_image(name).tag(tag).build();
-    let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let registry = Reference::parse(image).map(|reference| reference.registry().to_owned()).unwrap_or_default();
     let credentials = auth.filter(|auth| auth.is_for(&registry)).map(|auth| DockerCredentials {
-        username: given(&auth.username),
-        password: given(&auth.password),
-        serveraddress: given(&auth.serveraddress),
-        identitytoken: given(&auth.identitytoken),
-        registrytoken: given(&auth.registrytoken),
+        username: non_empty(&auth.username),
+        password: non_empty(&auth.password),
+        serveraddress: non_empty(&auth.serveraddress),
+        identitytoken: non_empty(&auth.identitytoken),
+        registrytoken: non_empty(&auth.registrytoken),
         ..DockerCredentials::default()
     });
     // The engine tells the size of a layer only once that begins to arrive.
@@ -66,14 +66,14 @@ pub(super) async fn pull(
             (Some("Download complete"), Some(id), _) => drop(layers.entry(id).and_modify(|layer| layer.0 = layer.1)),
             _ => {}
         }
-        arrived.send_replace(sum(layers.values().copied()));
+        arrived.send_replace(sum_progress(layers.values().copied()));
         std::future::ready(Ok(()))
     });
-    match tokio::time::timeout(PULL_MAX, pull).await {
+    match tokio::time::timeout(PULL_TIMEOUT, pull).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(Error::DockerStreamError { error })) => Err(missing(error)),
         Ok(Err(error)) => Err(missing(message(error))),
-        Err(_) => Err(missing(format!("the engine did not pull it within {} minutes", PULL_MAX.as_secs() / 60))),
+        Err(_) => Err(missing(format!("the engine's pull timed out after {} minutes", PULL_TIMEOUT.as_secs() / 60))),
     }
 }
 
@@ -106,10 +106,10 @@ async fn pump(archive: &mut (dyn AsyncRead + Send + Unpin), chunks: mpsc::Sender
 async fn send(docker: &Docker, chunks: mpsc::Receiver<io::Result<Bytes>>) -> Result<Vec<String>, DriverError> {
     let body = stream::unfold(chunks, |mut chunks| async move { chunks.recv().await.map(|chunk| (chunk, chunks)) });
     let options = ImportImageOptionsBuilder::new().quiet(true).build();
-    let mut answers = Box::pin(docker.import_image_stream(options, body, None));
+    let mut responses = Box::pin(docker.import_image_stream(options, body, None));
     let mut references = Vec::new();
-    while let Some(answer) = answers.next().await {
-        match answer {
+    while let Some(response) = responses.next().await {
+        match response {
             Ok(info) => references.extend(info.stream.as_deref().and_then(loaded_reference).map(str::to_owned)),
             Err(Error::DockerStreamError { error }) => return Err(DriverError::Invalid(error)),
             Err(error) => match status(&error) {

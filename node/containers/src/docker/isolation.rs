@@ -1,9 +1,8 @@
 //! Keeps containers of tasks from reaching each other on the engine's own bridge, which all of them share whatever
 //! networks they are in.
 //!
-//! The kernel does this for ports of a bridge that are isolated. The machine still reaches them, and they it: published
-//! ports go on, and so does the way out. Containers that users run themselves are not isolated, so they and tasks reach
-//! each other as with the engine alone.
+//! It uses the kernel's bridge port isolation. Traffic to and from the machine still passes, so published ports and
+//! egress work. Standalone containers are not isolated, so they and tasks reach each other as usual.
 
 use std::fs::File;
 use std::io;
@@ -26,11 +25,13 @@ pub(super) async fn isolate(container: &File) -> io::Result<()> {
         let Some(namespace) = namespace_id(&handle, container).await? else { return Ok(()) };
         let is_foreign = |index: u32| {
             let name = links.iter().find(|link| link.header.index == index).and_then(name_of_link);
-            name.is_some_and(|name| !name.starts_with(bridge::NAMES_BEGIN))
+            name.is_some_and(|name| !name.starts_with(bridge::NAME_PREFIX))
         };
         for link in links.iter().filter(|link| link.attributes.contains(&LinkAttribute::LinkNetNsId(namespace))) {
-            let is_on_bridge =
-                link.attributes.iter().any(|of| matches!(of, LinkAttribute::Controller(index) if is_foreign(*index)));
+            let is_on_bridge = link
+                .attributes
+                .iter()
+                .any(|attribute| matches!(attribute, LinkAttribute::Controller(index) if is_foreign(*index)));
             if is_on_bridge {
                 let port = LinkBridgePort::new(link.header.index).isolated(true).build();
                 handle.link().set_port(port).execute().await.map_err(io::Error::other)?;

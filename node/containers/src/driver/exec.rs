@@ -1,5 +1,4 @@
-//! Additional programs in running containers, as by `docker exec`: the request, the answer, and the daemon's ends of
-//! the program's streams.
+//! The types for `docker exec`: the request, the reply, and the daemon's ends of the program's streams.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -10,6 +9,8 @@ use serde::{Deserialize, Serialize};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio_util::sync::CancellationToken;
+
+use super::ExecFailure;
 
 /// A program to run in a running container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,32 +31,32 @@ pub struct Program {
     pub stderr: bool,
     /// Initial size of the program's terminal, which then is all three of its streams; `None` means that it has no
     /// terminal.
-    pub terminal: Option<Size>,
+    pub terminal: Option<TerminalSize>,
 }
 
 /// The size of a terminal; zeros mean that it is unknown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Size {
+pub struct TerminalSize {
     /// Height in characters.
     pub rows: u16,
     /// Width in characters.
     pub columns: u16,
 }
 
-impl Size {
+impl TerminalSize {
     /// Resizes a terminal. The kernel notifies its programs by SIGWINCH.
-    pub fn give(self, terminal: &impl AsFd) -> io::Result<()> {
+    pub fn apply_to(self, terminal: &impl AsFd) -> io::Result<()> {
         let size = Winsize { ws_row: self.rows, ws_col: self.columns, ws_xpixel: 0, ws_ypixel: 0 };
         Ok(tcsetwinsize(terminal, size)?)
     }
 }
 
-/// The only answer of the process that enters a container. The daemon's ends of the program's streams come with it.
+/// The reply of the exec helper. The daemon's ends of the program's streams come with it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Answer {
+pub enum ExecReply {
     /// The program runs.
-    Runs {
+    Started {
         /// Process ID of the program, as the node sees it.
         pid: u32,
     },
@@ -63,34 +64,37 @@ pub enum Answer {
     Failed {
         /// True if the request itself is at fault.
         invalid: bool,
-        /// Explanation for people.
+        /// Set if the cause has an exit code of its own. Earlier versions send none.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<ExecFailure>,
+        /// A message for users.
         error: String,
     },
 }
 
-/// Upper bound on the size of an encoded [`Answer`] in bytes.
-pub const ANSWER_BYTES_MAX: usize = 64 * 1024;
+/// Upper bound on the size of an encoded [`ExecReply`] in bytes.
+pub const REPLY_BYTES_MAX: usize = 64 * 1024;
 
 /// A program that was started in a container.
-pub struct Launched {
+pub struct ExecProcess {
     /// Its process ID, as the node sees it.
     pub pid: u32,
     /// The daemon's end of its standard input, if the client sends any.
-    pub stdin: Option<End>,
+    pub stdin: Option<StdioStream>,
     /// The daemon's end of its standard output, if the client receives it. A terminal has all output here.
-    pub stdout: Option<End>,
+    pub stdout: Option<StdioStream>,
     /// The daemon's end of its standard error, if the client receives it. Always `None` with a terminal.
-    pub stderr: Option<End>,
-    /// The controlling end of its terminal, if it has one.
+    pub stderr: Option<StdioStream>,
+    /// The master side of its terminal, if it has one.
     pub terminal: Option<OwnedFd>,
-    /// Resolves to the program's exit code when it has ended: 128 + signal if a signal killed it.
-    pub ended: BoxFuture<'static, i32>,
+    /// Resolves to the program's exit code when it has exited: 128 + signal if a signal killed it.
+    pub exit_code: BoxFuture<'static, i32>,
 }
 
 /// The daemon's end of a stream of a program.
-pub struct End(AsyncFd<OwnedFd>);
+pub struct StdioStream(AsyncFd<OwnedFd>);
 
-impl End {
+impl StdioStream {
     /// Wraps a pipe or a terminal, and makes it non-blocking.
     pub fn new(end: OwnedFd) -> io::Result<Self> {
         rustix::io::ioctl_fionbio(&end, true)?;

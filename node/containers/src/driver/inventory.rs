@@ -1,5 +1,5 @@
-//! Access to the containers, images and volumes of a driver without an engine. An engine has an API of its own for
-//! that.
+//! The interface for listing and inspecting the containers and images of the embedded driver. Docker Engine has its own
+//! API for that.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -9,19 +9,20 @@ use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::health::HealthStatus;
+pub use shoal_images::ImageDetails;
+use shoal_images::registry::{RegistryError, Resolved};
 use shoal_protocol::WallTime;
 use shoal_protocol::registry_auth::RegistryAuth;
 
-use super::by_hand::ByHand;
+use super::DriverError;
+use super::container_manager::StandaloneRecord;
+use super::container_ops::ContainerOps;
 use super::images::Images;
-use super::keeper::Standing;
 use super::volumes::Volumes;
-use super::{DriverError, ImageInfo};
-use crate::embedded::registry::{RegistryError, Resolved};
 
 /// Access to the containers and images of a node.
 #[async_trait]
-pub trait Inventory: Volumes + Images + ByHand {
+pub trait Inventory: Volumes + Images + ContainerOps {
     /// Lists the containers, ordered by task. With `sizes` it adds up the sizes of their files, which takes longer the
     /// more there are.
     async fn containers(&self, sizes: bool) -> Result<Vec<ContainerInfo>, DriverError>;
@@ -42,10 +43,10 @@ pub trait Inventory: Volumes + Images + ByHand {
 pub struct ContainerInfo {
     /// Identifier of 64 hexadecimal digits.
     pub id: String,
-    /// The plan from which the agent had it created.
+    /// The plan from which it was created.
     pub plan: ContainerPlan,
     /// `None` for the container of a task.
-    pub standing: Option<Standing>,
+    pub standalone: Option<StandaloneRecord>,
     pub image_id: String,
     /// Program and arguments; never empty.
     pub args: Vec<String>,
@@ -125,28 +126,10 @@ pub enum ContainerState {
     Exited {
         /// Exit code; 128 + signal if a signal killed it.
         code: i32,
-        /// Explanation for people; empty if the exit code says enough.
+        /// A message for users; empty if the exit code says enough.
         error: String,
         /// Start time; `None` if it was never started.
         started: Option<WallTime>,
         ended: WallTime,
     },
-}
-
-/// An image with its configuration and layers.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ImageDetails {
-    /// The part that a list of images shows.
-    pub info: ImageInfo,
-    /// Its configuration, JSON as it was stored. Source: OCI image specification 1.1, "Image Configuration".
-    pub config: String,
-    /// Digest of the unpacked content and size in bytes of each layer, lowest first.
-    pub layers: Vec<(String, u64)>,
-}
-
-impl ImageDetails {
-    pub fn labels(&self) -> BTreeMap<String, String> {
-        let config: serde_json::Value = serde_json::from_str(&self.config).unwrap_or_default();
-        serde_json::from_value(config["config"]["Labels"].clone()).unwrap_or_default()
-    }
 }

@@ -1,4 +1,4 @@
-//! The files of a container, which the driver and the container's supervisor share.
+//! The bundle of a container: the directory and the files that the driver shares with the container's supervisor.
 //!
 //! The directory `containers/<task id>/` has:
 //! - `bundle.json`: what to run. The driver writes that of a task once, and that of a standalone container at each
@@ -9,16 +9,13 @@
 //! - `console`: the socket at which the supervisor attaches clients.
 //! - the logs and the file systems.
 //!
-//! Each file is replaced as a whole, so a reader sees either the old content or the new one. A directory with another
-//! name is incomplete or half removed.
+//! Each file is replaced atomically. A directory whose name is not a task ID is incomplete or half removed.
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -26,25 +23,24 @@ use serde_json::{Map, Value};
 use shoal_control::overlay::Attachment;
 use shoal_control::task::health::{HealthStatus, Policy};
 use shoal_control::task::{ContainerPlan, Running};
+use shoal_images::fs::{is_corrupt, read_json, remove_tree, write_json, write_json_durably};
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::{ClusterId, TaskId, WallTime};
 
-use super::cgroup::Bounds;
+use super::cgroup::CgroupLimits;
+use super::clock::wall_now;
+use super::prepare::settings::LogLimits;
 use super::process;
-use super::settings::LogLimits;
 use super::volumes::VolumeDir;
-use crate::driver::data::keeps_data;
+use crate::driver::ExecFailure;
+use crate::driver::container_manager::StandaloneRecord;
 use crate::driver::inventory::CheckTotals;
-use crate::driver::keeper::Standing;
-use crate::trees::remove_tree;
-
-/// Number of times that a file is read before an error of the disk counts as its damage.
-const READS_MAX: usize = 3;
+use crate::driver::persistent_data::keeps_data;
 
 /// A container to run: its plan, and everything that the image decides.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bundle {
-    /// The plan from which the agent had it created.
+    /// The plan from which it was created.
     pub plan: ContainerPlan,
     /// The cluster that the node was in.
     pub cluster: ClusterId,
@@ -79,8 +75,8 @@ pub struct Bundle {
     pub log: LogLimits,
     /// Number of its stop signal.
     pub stop_signal: i32,
-    /// True if it has the interfaces of its networks alone, and the router leads it to the machine. Containers of
-    /// earlier versions have an interface of their own for that.
+    /// True if it has interfaces only in its networks, and reaches the host through the router. Containers of earlier
+    /// versions have an extra interface on the bridge.
     #[serde(default)]
     pub is_behind_router: bool,
     /// Its address in the node's own container network.
@@ -89,27 +85,27 @@ pub struct Bundle {
     pub gateway: Ipv4Addr,
     /// Prefix length of both addresses in bits.
     pub prefix: u8,
-    /// Path of its control group below the root of every hierarchy, such as `shoal/<node id>/<task id>`.
+    /// Path of its cgroup below the root of every hierarchy, such as `shoal/<node id>/<task id>`.
     pub cgroup: String,
-    /// Its profile of AppArmor; `None` if it has none.
+    /// Its AppArmor profile; `None` if it has none.
     #[serde(default)]
     pub profile: Option<String>,
     /// Limit on its processes if its service sets none; 0 means no limit.
     #[serde(default)]
     pub processes: u64,
     /// `None` for the container of a task.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub standing: Option<Standing>,
+    #[serde(rename = "standing", default, skip_serializing_if = "Option::is_none")]
+    pub standalone: Option<StandaloneRecord>,
 }
 
-/// Creates the directory of a container among the others, whole or not at all.
+/// Creates the directory of a container atomically.
 pub fn store(containers: &Path, bundle: &Bundle) -> io::Result<()> {
     let partial = containers.join(format!("partial-{}", bundle.plan.task));
     remove_tree(&partial)?;
     fs::create_dir(&partial)?;
-    // Nobody would make a standalone container again after a power loss.
-    let is_durable = bundle.standing.is_some();
-    let write = if is_durable { write_durably } else { write_json };
+    // Unlike a task's container, a standalone one is not recreated after a power loss.
+    let is_durable = bundle.standalone.is_some();
+    let write = if is_durable { write_json_durably } else { write_json };
     write(&partial.join("bundle.json"), bundle)?;
     fs::rename(&partial, containers.join(bundle.plan.task.to_string()))?;
     if is_durable { File::open(containers)?.sync_all() } else { Ok(()) }
@@ -117,10 +113,10 @@ pub fn store(containers: &Path, bundle: &Bundle) -> io::Result<()> {
 
 /// The processes of a container that was started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct State {
-    pub supervisor: process::Identity,
+pub struct ProcessState {
+    pub supervisor: process::ProcessId,
     /// The first process of the container.
-    pub container: process::Identity,
+    pub container: process::ProcessId,
     /// Start time of that process.
     pub started: WallTime,
 }
@@ -129,14 +125,14 @@ pub struct State {
 pub const OUT_OF_MEMORY: &str = "out of memory";
 
 /// Exit code of a program that was killed for a system call of another architecture: 128 + SIGSYS.
-pub const FOREIGN_CALL_CODE: i32 = 159;
+pub const SIGSYS_CODE: i32 = 159;
 /// The text of [`ExitRecord::error`] with this code.
-pub const FOREIGN_CALL: &str = "killed by SIGSYS: 32-bit programs need a node with Docker Engine";
+pub const SIGSYS_MESSAGE: &str = "killed by SIGSYS: 32-bit programs need a node with Docker Engine";
 
-/// The text of [`ExitRecord::error`] if the container was asked to end because its machine was about to.
+/// The text of [`ExitRecord::error`] if the container was stopped for a shutdown of the host.
 pub const SHUT_DOWN: &str = "the machine was shut down";
-/// Exit code of such a container if its program ended with success: 128 + SIGTERM. Else the task would count as
-/// complete, and would not begin again after the boot if its service restarts failed tasks alone.
+/// Exit code of such a container if its program exited with 0: 128 + SIGTERM. Otherwise the task would count as
+/// complete, and the restart condition `on-failure` would not restart it after the boot.
 const SHUT_DOWN_CODE: i32 = 143;
 
 /// The results of a container's health checks.
@@ -150,13 +146,13 @@ pub struct HealthRecord {
     pub failures: u64,
     #[serde(default)]
     pub totals: CheckTotals,
-    /// The most recent checks, newest last, at most [`CHECKS_KEPT`].
+    /// The most recent checks, newest last, at most [`CHECK_LOG_MAX`].
     #[serde(default)]
     pub log: Vec<CheckRecord>,
 }
 
 /// Upper bound on the checks in a record. Source: Docker Engine.
-pub const CHECKS_KEPT: usize = 5;
+pub const CHECK_LOG_MAX: usize = 5;
 
 /// The result of one health check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -181,12 +177,12 @@ impl HealthRecord {
     }
 }
 
-/// The end of a container.
+/// The exit status of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitRecord {
     /// Exit code; 128 + signal if a signal killed it.
     pub code: i32,
-    /// Explanation for people; empty if the exit code says enough.
+    /// A message for users; empty if the exit code says enough.
     pub error: String,
     pub ended: WallTime,
 }
@@ -202,11 +198,14 @@ pub enum Progress {
     Listening,
     /// The program runs, and `state.json` is written.
     Started,
-    /// Nothing runs, and the supervisor has ended.
+    /// Nothing runs, and the supervisor has exited.
     Failed {
         /// True if the task's own settings are at fault.
         invalid: bool,
-        /// Explanation for people.
+        /// Set if the cause has an exit code of its own. Earlier versions send none.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<ExecFailure>,
+        /// A message for users.
         error: String,
     },
 }
@@ -230,37 +229,38 @@ impl BundleDir {
         let stored: Value = read_json(&path)?.ok_or_else(|| {
             io::Error::new(io::ErrorKind::NotFound, format!("{} has no bundle.json", self.0.display()))
         })?;
-        serde_json::from_value(with_spec(stored))
+        serde_json::from_value(upgrade_format(stored))
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display())))
     }
 
     /// Reads the processes; `None` if the container was never started.
-    pub fn state(&self) -> io::Result<Option<State>> {
-        self.of_run("state.json")
+    pub fn state(&self) -> io::Result<Option<ProcessState>> {
+        self.read_run_file("state.json")
     }
 
-    /// Reads the results of the health checks. Before the first check has ended, the status is `Starting`.
+    /// Reads the results of the health checks. Before the first check has finished, the status is `Starting`.
     pub fn health(&self) -> io::Result<HealthRecord> {
-        match self.of_run("health.json") {
-            Err(error) if is_damage(&error) => Ok(HealthRecord::starting()), // the next check replaces it
+        match self.read_run_file("health.json") {
+            Err(error) if is_corrupt(&error) => Ok(HealthRecord::starting()), // the next check replaces it
             record => Ok(record?.unwrap_or_else(HealthRecord::starting)),
         }
     }
 
-    /// Reads how the container ended; `None` if it has not.
+    /// Reads how the container exited; `None` if it has not.
     pub fn exit(&self) -> io::Result<Option<ExitRecord>> {
-        self.of_run("exit.json")
+        self.read_run_file("exit.json")
     }
 
     /// Reads a file of the supervisor. One that a power loss has left empty counts as missing.
-    fn of_run<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
+    fn read_run_file<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
         let path = self.path(name);
         read_json(&path).or_else(|error| if path.metadata()?.len() == 0 { Ok(None) } else { Err(error) })
     }
 
-    /// Forgets the last run of a container that has ended, so that it can start again. Its files and its output stay.
-    pub fn forget_run(&self) -> io::Result<()> {
-        // With an end but no processes, a container still counts as ended.
+    /// Removes the records of the last run, so that the container can start again. Its writable layer and its logs
+    /// stay.
+    pub fn clear_run_files(&self) -> io::Result<()> {
+        // `exit.json` goes last, so that the container still counts as exited after a crash in between.
         for name in ["state.json", "health.json", "exit.json"] {
             match fs::remove_file(self.path(name)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -270,26 +270,25 @@ impl BundleDir {
         Ok(())
     }
 
-    /// Records how the container ended.
+    /// Records how the container exited.
     pub fn write_exit(&self, code: i32, error: &str) -> io::Result<ExitRecord> {
         let record = ExitRecord { code, error: error.to_owned(), ended: wall_now() };
         write_json(&self.path("exit.json"), &record)?;
         Ok(record)
     }
 
-    /// Records the end of a container that was asked to end because its machine was about to. `code` is its program's
-    /// own.
-    pub fn write_interruption(&self, code: i32) -> io::Result<ExitRecord> {
+    /// Records the exit of a container that was stopped for a shutdown of the host. `code` is its program's exit code.
+    pub fn write_shutdown_exit(&self, code: i32) -> io::Result<ExitRecord> {
         self.write_exit(if code == 0 { SHUT_DOWN_CODE } else { code }, SHUT_DOWN)
     }
 }
 
 impl Bundle {
-    /// Returns the container's address on the node's bridge, or else one in the cluster's networks. One without an
-    /// address serves nobody.
-    fn reached_at(&self) -> Option<IpAddr> {
-        let in_networks = self.plan.attachments.iter().map(|place| place.address).min();
-        let is_outside = self.is_on_bridge() || self.leading_out().is_some();
+    /// Returns the container's address on the node's bridge, or else one in an overlay network. Without an address it
+    /// gets no traffic.
+    fn reachable_address(&self) -> Option<IpAddr> {
+        let in_networks = self.plan.attachments.iter().map(|attachment| attachment.address).min();
+        let is_outside = self.is_on_bridge() || self.default_route().is_some();
         Some(self.address).filter(|_| is_outside).or(in_networks).map(IpAddr::V4)
     }
 
@@ -299,41 +298,41 @@ impl Bundle {
         self.plan.network == NodeNetwork::Bridge && !self.plan.is_isolated && !self.is_behind_router
     }
 
-    /// Returns the container's place in the network that has its default route, if the router leads it out.
-    pub fn leading_out(&self) -> Option<&Attachment> {
-        let places = &self.plan.attachments;
-        let leading = places.iter().find(|place| !place.is_internal).or(places.first());
-        leading.filter(|_| self.is_behind_router && !self.plan.is_isolated)
+    /// Returns the attachment with the container's default route, if its egress goes through the router.
+    pub fn default_route(&self) -> Option<&Attachment> {
+        let attachments = &self.plan.attachments;
+        let external = attachments.iter().find(|attachment| !attachment.is_internal).or(attachments.first());
+        external.filter(|_| self.is_behind_router && !self.plan.is_isolated)
     }
 
-    /// Returns the container's places in networks, each with the name of the interface there.
+    /// Returns the container's attachments, each with the name of its interface.
     pub fn interfaces(&self) -> Vec<(String, Attachment)> {
         let first = usize::from(!self.is_behind_router);
         let number = |index: usize| {
-            let endpoint = self.standing.as_ref().and_then(|standing| standing.endpoints.get(index));
+            let endpoint = self.standalone.as_ref().and_then(|record| record.endpoints.get(index));
             endpoint.map_or(first + index, |endpoint| endpoint.interface)
         };
-        let places = self.plan.attachments.iter().enumerate();
-        places.map(|(index, place)| (format!("eth{}", number(index)), place.clone())).collect()
+        let attachments = self.plan.attachments.iter().enumerate();
+        attachments.map(|(index, attachment)| (format!("eth{}", number(index)), attachment.clone())).collect()
     }
 
     /// Returns true if the container has the machine's devices, and may change the kernel's settings.
     pub fn is_privileged(&self) -> bool {
-        self.standing.as_ref().is_some_and(|standing| standing.settings.is_privileged)
+        self.standalone.as_ref().is_some_and(|record| record.settings.is_privileged)
     }
 
-    /// Returns the limits of the container's control group.
-    pub fn bounds(&self) -> Bounds {
-        Bounds::new(&self.plan.limits, self.processes)
+    /// Returns the limits of the container's cgroup.
+    pub fn cgroup_limits(&self) -> CgroupLimits {
+        CgroupLimits::new(&self.plan.limits, self.processes)
     }
 
     /// Returns the running container as the agent sees it.
-    pub fn running(&self, directory: &BundleDir, state: &State) -> io::Result<Running> {
+    pub fn running(&self, directory: &BundleDir, state: &ProcessState) -> io::Result<Running> {
         let health = self.health.as_ref().map(|_| directory.health()).transpose()?;
         Ok(Running {
             container_id: self.container_id.clone(),
             pid: state.container.pid,
-            address: self.reached_at(),
+            address: self.reachable_address(),
             started: state.started,
             health: health.map(|record| record.status),
             keeps_data: keeps_data(state.container.pid, &[self.plan.task.to_string()]),
@@ -341,8 +340,8 @@ impl Bundle {
     }
 }
 
-/// Converts a bundle to the present format. In an earlier one, the container's settings were beside those of the task.
-fn with_spec(mut bundle: Value) -> Value {
+/// Converts a bundle to the current format. In an earlier one, the container's settings were beside those of the task.
+fn upgrade_format(mut bundle: Value) -> Value {
     const NAMES: [(&str, &str); 12] = [
         ("image", "Image"),
         ("command", "Command"),
@@ -393,63 +392,12 @@ fn list_with(containers: &Path, on_damage: fn(io::Error) -> io::Result<()>) -> i
             Ok(bundle) => found.push((directory, bundle)),
             // The container was removed since it was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) if is_damage(&error) => on_damage(error)?,
+            Err(error) if is_corrupt(&error) => on_damage(error)?,
             Err(error) => return Err(error),
         }
     }
     found.sort_by_key(|(_, bundle)| bundle.plan.task);
     Ok(found)
-}
-
-/// Returns true for an error of [`read_json`] that is about the file, and not about the state of the daemon, such as a
-/// lack of descriptors.
-pub fn is_damage(error: &io::Error) -> bool {
-    error.kind() == io::ErrorKind::InvalidData
-}
-
-/// Returns the current time.
-pub fn wall_now() -> WallTime {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
-    WallTime(u64::try_from(since.as_nanos()).unwrap_or(u64::MAX))
-}
-
-/// Reads a JSON file; `None` if it does not exist. See [`is_damage`] for its errors.
-pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    let damaged =
-        |error: &dyn Display| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display()));
-    let is_of_disk =
-        |error: &io::Error| matches!(error.raw_os_error(), Some(libc::EIO | libc::EUCLEAN | libc::EBADMSG));
-    let mut read = fs::read(path);
-    for _ in 1..READS_MAX {
-        if read.as_ref().is_err_and(is_of_disk) {
-            read = fs::read(path);
-        }
-    }
-    match read {
-        Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| damaged(&error)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) if is_of_disk(&error) => Err(damaged(&error)),
-        Err(error) => Err(error),
-    }
-}
-
-/// Replaces a JSON file as a whole. This survives a crash of the process. A power loss may undo it, but that ends the
-/// containers anyway.
-pub fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
-    let partial = path.with_extension("partial");
-    let mut file = File::create(&partial)?;
-    file.write_all(&serde_json::to_vec(value)?)?;
-    fs::rename(partial, path)
-}
-
-/// Replaces a JSON file as a whole, so that not even a power loss undoes it.
-pub fn write_durably<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
-    let partial = path.with_extension("partial");
-    let mut file = File::create(&partial)?;
-    file.write_all(&serde_json::to_vec(value)?)?;
-    file.sync_all()?;
-    fs::rename(partial, path)?;
-    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
 #[cfg(test)]
@@ -490,7 +438,7 @@ mod tests {
                 cgroup: "shoal/n/t".to_owned(),
                 profile: Some("guard".to_owned()),
                 processes: 70,
-                standing: None,
+                standalone: None,
             }
         }
     }
@@ -509,16 +457,23 @@ mod tests {
     }
 
     #[test]
+    fn the_standalone_record_keeps_its_stored_name() {
+        let bundle =
+            Bundle { standalone: Some(StandaloneRecord::default()), ..Bundle::for_test(ContainerSpec::default()) };
+        assert!(serde_json::to_value(bundle).unwrap()["standing"].is_object());
+    }
+
+    #[test]
     fn bundles_of_an_earlier_version_are_read() {
         let old = json!({"plan": {"name": "web.1.x", "image": "a", "env": ["A=1"], "mounts": [], "healthcheck": null, "read_only": true,
             "settings": {"Init": null, "TTY": true, "DNSConfig": {"Search": ["x"]}}}, "cgroup": "g"});
-        let new = with_spec(old);
+        let new = upgrade_format(old);
         let spec: ContainerSpec = serde_json::from_value(new["plan"]["spec"].clone()).unwrap();
         assert_eq!((&*spec.image, &*spec.env[0], spec.tty, spec.read_only), ("a", "A=1", true, true));
         assert_eq!(
             (&new["plan"]["name"], &new["cgroup"], new["plan"].get("image")),
             (&json!("web.1.x"), &json!("g"), None)
         );
-        assert_eq!(with_spec(new.clone()), new);
+        assert_eq!(upgrade_format(new.clone()), new);
     }
 }

@@ -1,4 +1,4 @@
-//! Ends all containers of a node without its daemon, as at a shutdown of the machine.
+//! Stops all containers of a node without its daemon, for a shutdown of the host.
 //!
 //! A systemd unit does this before the containers lose their disks and networks.
 
@@ -7,15 +7,16 @@ use std::path::Path;
 
 use futures::future::join_all;
 
-use super::bundle::{self, Bundle, BundleDir, State};
-use super::life::{Life, read_state, stop};
-use super::{DriverError, failed};
+use super::bundle::{self, Bundle, BundleDir, ProcessState};
+use super::container::lifecycle::{RunState, read_state, stop};
+use super::error::failed;
+use crate::driver::DriverError;
 
-/// Asks all containers in a data directory to end, each with its own stop signal, and kills those whose grace is over.
-/// Returns how many there were. After the boot, their tasks begin again as after a failure.
+/// Sends each container in a data directory its stop signal, and kills it after its stop timeout. Returns their number.
+/// After the boot, their tasks restart as after a failure.
 ///
-/// The daemon must have ended before: it would start the tasks again.
-pub async fn end_all(data_dir: &Path) -> Result<usize, DriverError> {
+/// The daemon must have exited before: it would start the tasks again.
+pub async fn stop_all(data_dir: &Path) -> Result<usize, DriverError> {
     let what = "failed to list containers";
     let bundles = match bundle::list(&data_dir.join("containers")) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0), // a node without containers of its own
@@ -23,19 +24,20 @@ pub async fn end_all(data_dir: &Path) -> Result<usize, DriverError> {
     };
     let mut running = Vec::new();
     for (directory, bundle) in bundles {
-        if let Life::Running(state) = read_state(&directory).map_err(failed(what))? {
+        if let RunState::Running(state) = read_state(&directory).map_err(failed(what))? {
             running.push((directory, bundle, state));
         }
     }
-    let ended = join_all(running.iter().map(|(directory, bundle, state)| end(directory, bundle, state))).await;
-    ended.into_iter().collect::<Result<Vec<()>, _>>().map(|ended| ended.len())
+    let results =
+        join_all(running.iter().map(|(directory, bundle, state)| stop_for_shutdown(directory, bundle, state))).await;
+    results.into_iter().collect::<Result<Vec<()>, _>>().map(|results| results.len())
 }
 
-async fn end(directory: &BundleDir, bundle: &Bundle, state: &State) -> Result<(), DriverError> {
+async fn stop_for_shutdown(directory: &BundleDir, bundle: &Bundle, state: &ProcessState) -> Result<(), DriverError> {
     stop(bundle, state).await?;
-    let what = "failed to record the end of a container";
-    if let Some(record) = directory.exit().map_err(failed(what))? {
-        directory.write_interruption(record.code).map_err(failed(what))?;
+    let what = "failed to record the exit of a container";
+    if let Some(exit) = directory.exit().map_err(failed(what))? {
+        directory.write_shutdown_exit(exit.code).map_err(failed(what))?;
     }
     Ok(())
 }

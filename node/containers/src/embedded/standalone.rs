@@ -1,11 +1,14 @@
-//! Standalone containers of the embedded driver: see [`crate::driver::keeper`].
+//! Standalone containers of the embedded driver: see [`crate::driver::container_manager`].
 //!
-//! Each is a [`Bundle`] with a [`Standing`], in the directory of all containers. What a user does to one, and what
-//! follows from its end, happens one after the other in its *turn*. They stay when the node leaves its cluster, and
-//! can start again in the next one.
+//! Each is a [`Bundle`] with a [`StandaloneRecord`], in the directory of all containers. They stay when the node leaves
+//! its cluster, and can start again in the next one. The driver does not list them to the agent.
 //!
-//! The driver does not list them to the agent; a watcher applies their restart policies. A container has its ports and
-//! addresses only while it runs, so stopped ones take none from tasks. The kernel alone knows that one is paused.
+//! [`state_machine`] decides about the life of each container, and [`actions`] carries that out. Events come from
+//! users ([`commands`]) and from the container's [`watcher`]; the container's lock serializes them. A container has
+//! its ports and addresses only while it runs, so stopped ones take none from tasks. Only the kernel knows that one is
+//! paused.
+//!
+//! Locks are taken in this order: the container's, the allocation lock, the storage's usage lock.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,7 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
+use shoal_images::fs::write_json_durably;
 use shoal_network::overlay::Overlay;
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::Mount;
@@ -21,223 +25,246 @@ use shoal_protocol::spec::container::STDIN_ONCE;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::bridges::Bridges;
-use super::attaching::Early;
-use super::bundle::{self, Bundle, BundleDir, write_durably};
-use super::inventory::blocking;
-use super::life::{self, Life, read_state};
-use super::{EmbeddedConfig, failed, node_group};
-use crate::driver::keeper::{LocalEvent, Standing, Surroundings};
+use self::networks::LocalNetworks;
+use self::state_machine::{Action, Event, Machine, State};
+use super::bundle::{self, Bundle, BundleDir, ProcessState};
+use super::cgroup::node_group;
+use super::config::EmbeddedConfig;
+use super::container::attach::PendingAttach;
+use super::container::lifecycle::{self, RunState, read_state};
+use super::error::{blocking, failed};
+use crate::driver::container_manager::{DaemonHooks, LocalEvent, StandaloneRecord};
 use crate::driver::{DriverError, Exit};
 
-mod addressing;
-mod bridges;
-mod making;
-mod orders;
-mod rewiring;
-mod runs;
-mod watching;
+mod actions;
+mod commands;
+mod connect;
+mod create;
+mod endpoints;
+mod networks;
+mod start;
+mod state_machine;
+mod watcher;
 
-/// Upper bound on the grace of a container whose node leaves its cluster.
+/// Upper bound on the stop timeout of a container whose node leaves its cluster.
 const CLOSE_GRACE_MAX: Duration = Duration::from_secs(30);
 
+/// The error for requests that arrive after the watchers have stopped.
+const CLOSING: &str = "this node is leaving its cluster or shutting down";
+
 /// The standalone containers and the local networks of a node.
-pub(super) struct Kept {
-    containers: Mutex<BTreeMap<TaskId, Arc<Own>>>,
-    bridges: Bridges,
+pub(super) struct StandaloneStore {
+    containers: Mutex<BTreeMap<TaskId, Arc<Container>>>,
+    networks: LocalNetworks,
     overlay: Overlay,
-    /// `None` while nobody watches the containers.
-    surroundings: Mutex<Option<Arc<Surroundings>>>,
+    /// `None` unless the watchers run.
+    hooks: Mutex<Option<Arc<DaemonHooks>>>,
     /// Held while a name or an address in a local network is chosen and stored.
-    choosing: tokio::sync::Mutex<()>,
-    /// Tells that containers, or their names or addresses, have changed.
+    allocation_lock: tokio::sync::Mutex<()>,
+    /// Signals a change of the containers, their names or their addresses.
     changed: watch::Sender<()>,
     /// Cancelled when the node leaves its cluster.
     closed: CancellationToken,
 }
 
 /// One standalone container.
-struct Own {
+struct Container {
     directory: BundleDir,
-    /// What its file has. Changed only in its turn.
+    /// The content of `bundle.json`. Changed only under the container's lock.
     bundle: Mutex<Arc<Bundle>>,
-    /// The clients that wait for its next start. The holder of this lock has the container's turn.
-    turn: tokio::sync::Mutex<Vec<Early>>,
-    fate: watch::Sender<Fate>,
-    /// Tells its watcher to look at it again.
-    woken: Notify,
+    /// The container's lock. It guards the clients that wait to attach at the next start.
+    lock: tokio::sync::Mutex<Vec<PendingAttach>>,
+    /// Changed only by [`Self::step`]. Clients that wait for an exit subscribe to it.
+    machine: watch::Sender<Machine>,
+    /// Ends the watcher's wait.
+    wake_watcher: Notify,
 }
 
-/// How far a container is in its life, as far as its watcher has dealt with it.
-#[derive(Debug, Clone)]
-struct Fate {
-    /// True from when it has its addresses and ports until it has given them back.
-    is_running: bool,
-    is_removed: bool,
-    /// Number of its ends since the daemon started.
-    exits: u64,
-    /// Its last end.
-    exit: Exit,
-    /// Number of restarts by users that are in progress. It does not remove itself meanwhile.
-    restarting: usize,
+/// A container whose lock is held.
+struct Locked<'a> {
+    container: &'a Container,
+    pending_attaches: tokio::sync::MutexGuard<'a, Vec<PendingAttach>>,
+    /// Its processes, if it was running when it was last observed under this lock.
+    processes: Option<ProcessState>,
 }
 
-impl Own {
-    fn new(directory: BundleDir, bundle: Bundle, life: &Life) -> Arc<Self> {
-        let exit = match life {
-            Life::Ended(record) => Exit { code: record.code, error: record.error.clone() },
-            Life::Created | Life::Running(_) => Exit { code: 0, error: String::new() },
-        };
-        let fate =
-            Fate { is_running: matches!(life, Life::Running(_)), is_removed: false, exits: 0, exit, restarting: 0 };
+impl Container {
+    fn new(directory: BundleDir, bundle: Bundle, run: &RunState) -> Arc<Self> {
         let bundle = Mutex::new(Arc::new(bundle));
-        let fate = watch::Sender::new(fate);
-        Arc::new(Self { directory, bundle, turn: Default::default(), fate, woken: Notify::new() })
+        let machine = watch::Sender::new(Machine::new(state_of(run)));
+        Arc::new(Self { directory, bundle, lock: Default::default(), machine, wake_watcher: Notify::new() })
+    }
+
+    /// Advances the state machine atomically. The actions have to be performed under the container's lock.
+    fn step(&self, event: Event) -> Vec<Action> {
+        let record = self.record();
+        let mut actions = Vec::new();
+        self.machine.send_modify(|machine| actions = state_machine::step(machine, &record, event));
+        actions
+    }
+
+    /// Reports an event that never leads to an action, and so needs no lock.
+    fn report(&self, event: Event) {
+        let actions = self.step(event);
+        debug_assert_eq!(actions, []);
     }
 
     fn bundle(&self) -> Arc<Bundle> {
-        locked(&self.bundle).clone()
+        self.bundle.lock().clone()
     }
 
-    fn standing(&self) -> Standing {
-        self.bundle().standing.clone().unwrap_or_default()
+    fn record(&self) -> StandaloneRecord {
+        self.bundle().standalone.clone().unwrap_or_default()
     }
 
     fn is_running(&self) -> bool {
-        self.fate.borrow().is_running
+        self.machine.borrow().holds_addresses
     }
 
-    fn life(&self) -> Result<Life, DriverError> {
-        read_state(&self.directory).map_err(failed("failed to look at container"))
+    fn run_state(&self) -> Result<RunState, DriverError> {
+        read_state(&self.directory).map_err(failed("failed to read the container's state"))
     }
 
-    /// Waits for the container's turn. Fails if it was removed meanwhile.
-    async fn turn(&self) -> Result<tokio::sync::MutexGuard<'_, Vec<Early>>, DriverError> {
-        let turn = self.turn.lock().await;
-        let is_removed = self.fate.borrow().is_removed;
-        if is_removed { Err(DriverError::NoSuchTask(self.bundle().plan.task)) } else { Ok(turn) }
+    fn is_removed(&self) -> bool {
+        self.machine.borrow().state == State::Removed
     }
 
-    /// Changes the bundle, on the disk first.
-    async fn change(&self, change: impl FnOnce(&mut Bundle, &mut Standing)) -> Result<Arc<Bundle>, DriverError> {
+    /// Waits for the container's lock. Fails if the container was removed meanwhile.
+    async fn lock(&self) -> Result<Locked<'_>, DriverError> {
+        let pending_attaches = self.lock.lock().await;
+        if self.is_removed() {
+            return Err(DriverError::NoSuchTask(self.bundle().plan.task));
+        }
+        Ok(Locked { container: self, pending_attaches, processes: None })
+    }
+
+    /// Changes the bundle on disk and then in memory. The caller holds the container's lock.
+    async fn update_bundle(&self, change: impl FnOnce(&mut Bundle, &mut StandaloneRecord)) -> Result<(), DriverError> {
         let before = self.bundle();
         let mut bundle = Bundle::clone(&before);
-        let mut standing = bundle.standing.take().unwrap_or_default();
-        change(&mut bundle, &mut standing);
-        let bundle = Arc::new(Bundle { standing: Some(standing), ..bundle });
+        let mut record = bundle.standalone.take().unwrap_or_default();
+        change(&mut bundle, &mut record);
+        let bundle = Arc::new(Bundle { standalone: Some(record), ..bundle });
         if bundle != before {
             let path = self.directory.path("bundle.json");
             let stored = bundle.clone();
-            let written = blocking("failed to store the container", move || write_durably(&path, &*stored)).await;
+            let written = blocking("failed to store the container", move || write_json_durably(&path, &*stored)).await;
             written.map_err(|error| error.or_full(&self.directory.0))?;
-            *locked(&self.bundle) = bundle.clone();
+            *self.bundle.lock() = bundle;
         }
-        Ok(bundle)
+        Ok(())
     }
 }
 
-impl Kept {
-    /// Finds the containers and networks. Containers from the node's time in another cluster lose that one's networks.
+fn state_of(run: &RunState) -> State {
+    match run {
+        RunState::Created => State::Created,
+        RunState::Running(_) => State::Running,
+        RunState::Exited(exit) => State::Exited(Exit { code: exit.code, error: exit.error.clone() }),
+    }
+}
+
+impl StandaloneStore {
+    /// Loads the containers and networks. Containers from a previous cluster are stopped, and lose its overlay
+    /// networks.
     pub(super) async fn open(config: &EmbeddedConfig, directory: &Path) -> Result<Self, DriverError> {
         let mut containers = BTreeMap::new();
         let bundles = bundle::list(directory).map_err(failed("failed to list containers"))?;
-        for (directory, bundle) in bundles.into_iter().filter(|(_, bundle)| bundle.standing.is_some()) {
-            let look = || read_state(&directory).map_err(failed("failed to look at container"));
+        for (directory, bundle) in bundles.into_iter().filter(|(_, bundle)| bundle.standalone.is_some()) {
+            let read = || read_state(&directory).map_err(failed("failed to read the container's state"));
             let task = bundle.plan.task;
-            let is_foreign = !config.has_made(&bundle);
-            if let (Life::Running(state), true) = (look()?, is_foreign) {
-                life::stop(&bundle, &state).await?;
+            let is_foreign = !config.owns(&bundle);
+            if let RunState::Running(state) = read()?
+                && is_foreign
+            {
+                lifecycle::stop(&bundle, &state).await?;
             }
-            let own = Own::new(directory.clone(), bundle, &look()?);
-            let adopt = |bundle: &mut Bundle, standing: &mut Standing| {
-                (bundle.cluster, bundle.plan.node) = (config.cluster, config.node);
+            let container = Container::new(directory.clone(), bundle, &read()?);
+            let adopt = |bundle: &mut Bundle, record: &mut StandaloneRecord| {
+                bundle.cluster = config.cluster;
+                bundle.plan.node = config.node;
                 bundle.cgroup = format!("{}/{task}", node_group(config.node));
-                addressing::retain(bundle, standing, |_, endpoint| endpoint.is_local);
+                endpoints::retain(bundle, record, |_, endpoint| endpoint.is_local);
             };
             if is_foreign {
-                own.change(adopt).await?;
+                container.update_bundle(adopt).await?;
             }
-            containers.insert(task, own);
+            containers.insert(task, container);
         }
-        let kept = Self {
+        let standalone = Self {
             containers: Mutex::new(containers),
-            bridges: Bridges::open(&config.data_dir)?,
+            networks: LocalNetworks::open(&config.data_dir)?,
             overlay: config.overlay.clone(),
-            surroundings: Mutex::default(),
-            choosing: Default::default(),
+            hooks: Mutex::default(),
+            allocation_lock: Default::default(),
             changed: watch::Sender::default(),
             closed: CancellationToken::new(),
         };
-        kept.publish();
-        Ok(kept)
+        standalone.publish();
+        Ok(standalone)
     }
 
     /// Stops all containers, because the node leaves its cluster. Their policies start them again in the next one.
     pub(super) async fn close(&self) -> Result<(), DriverError> {
         self.closed.cancel();
-        let stop = async |own: Arc<Own>| {
-            let Ok(_turn) = own.turn().await else { return Ok(()) };
-            let Life::Running(state) = own.life()? else { return Ok(()) };
-            let mut bundle = Bundle::clone(&own.bundle());
+        let stop = |container: Arc<Container>| async move {
+            let Ok(_locked) = container.lock().await else { return Ok(()) };
+            let RunState::Running(state) = container.run_state()? else { return Ok(()) };
+            let mut bundle = Bundle::clone(&container.bundle());
             bundle.plan.stop_grace = bundle.plan.stop_grace.min(CLOSE_GRACE_MAX);
-            life::stop(&bundle, &state).await
+            lifecycle::stop(&bundle, &state).await
         };
         join_all(self.all().into_iter().map(stop)).await.into_iter().collect()
     }
 
     pub(super) fn is_running(&self, task: TaskId) -> bool {
-        self.own(task).is_ok_and(|own| own.is_running())
+        self.get(task).is_ok_and(|container| container.is_running())
     }
 
-    fn own(&self, task: TaskId) -> Result<Arc<Own>, DriverError> {
-        locked(&self.containers).get(&task).cloned().ok_or(DriverError::NoSuchTask(task))
+    fn get(&self, task: TaskId) -> Result<Arc<Container>, DriverError> {
+        self.containers.lock().get(&task).cloned().ok_or(DriverError::NoSuchTask(task))
     }
 
-    fn all(&self) -> Vec<Arc<Own>> {
-        locked(&self.containers).values().cloned().collect()
+    fn all(&self) -> Vec<Arc<Container>> {
+        self.containers.lock().values().cloned().collect()
     }
 
     /// Returns the bundles of the containers that run.
     fn running(&self) -> Vec<Arc<Bundle>> {
-        self.all().iter().filter(|own| own.is_running()).map(|own| own.bundle()).collect()
+        self.all().iter().filter(|container| container.is_running()).map(|container| container.bundle()).collect()
     }
 
-    fn surroundings(&self) -> Result<Arc<Surroundings>, DriverError> {
-        let surroundings = locked(&self.surroundings).clone().filter(|_| !self.closed.is_cancelled());
-        surroundings.ok_or_else(|| DriverError::Refused("this node leaves its cluster or shuts down".to_owned()))
+    fn hooks(&self) -> Result<Arc<DaemonHooks>, DriverError> {
+        let hooks = self.hooks.lock().clone().filter(|_| !self.closed.is_cancelled());
+        hooks.ok_or_else(|| DriverError::Refused(CLOSING.to_owned()))
     }
 
-    /// Keeps the named volumes among these mounts on this node, as long as the result exists.
+    /// Prevents the named volumes of these mounts from moving to another node until the result is dropped.
     async fn admit(&self, mounts: &[Mount]) -> Result<Box<dyn Send>, DriverError> {
         let volumes = mounts.iter().filter(|mount| mount.is_named_volume()).map(|mount| mount.source.clone());
-        let admitting = (self.surroundings()?.admit)(volumes.collect());
+        let admitting = (self.hooks()?.admit_volumes)(volumes.collect());
         admitting.await.map_err(DriverError::Refused)
     }
 
-    /// Tells the router and the cluster which containers have which names and addresses.
+    /// Publishes the names and addresses of the containers to the router and the cluster.
     fn publish(&self) {
-        // Under the lock of the channel, so that no older plan overtakes a newer one.
-        self.changed.send_modify(|()| self.overlay.apply_local(addressing::local_plan(&self.running())));
+        // The channel's lock keeps an older plan from overwriting a newer one.
+        self.changed.send_modify(|()| self.overlay.apply_local(endpoints::local_plan(&self.running())));
     }
 
     fn emit(&self, event: LocalEvent) {
-        if let Ok(surroundings) = self.surroundings() {
-            (surroundings.tell)(event);
+        if let Ok(hooks) = self.hooks() {
+            (hooks.emit)(event);
         }
     }
 
-    /// Publishes an event of a container, with further attributes.
-    fn tell_of(&self, own: &Own, action: &'static str, further: &[(&str, String)]) {
-        let bundle = own.bundle();
+    /// Emits a container event with its labels, its name, its image and the `extra` attributes.
+    fn emit_event(&self, container: &Container, action: &'static str, extra: &[(&str, String)]) {
+        let bundle = container.bundle();
         let mut attributes = bundle.plan.spec.labels.clone();
         attributes.remove(STDIN_ONCE);
         let names = [("image", bundle.plan.spec.image.clone()), ("name", bundle.plan.name.clone())];
-        attributes.extend(names.iter().chain(further).map(|(name, value)| ((*name).to_owned(), value.clone())));
+        attributes.extend(names.iter().chain(extra).map(|(name, value)| ((*name).to_owned(), value.clone())));
         self.emit(LocalEvent { kind: "container", action, id: bundle.container_id.clone(), attributes });
     }
-}
-
-/// No code leaves these values half changed, so they stay usable after a panic.
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }

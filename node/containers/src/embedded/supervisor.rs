@@ -1,18 +1,18 @@
 //! `shoald supervise <directory>`: the supervisor of one container of the embedded driver, as conmon is for Podman.
 //!
-//! It creates the container, stores its output, attaches clients, waits for its end and records how it ended, across
+//! It creates the container, stores its output, attaches clients, waits for its exit and records the status, across
 //! restarts of the daemon. It is a process of its own with one thread, because libcontainer forks, which is dangerous
 //! with several threads, and because a container has to outlive the daemon. It decides nothing: `bundle.json` says what
 //! to run, and the driver sends signals directly to the container's process.
 //!
 //! It has mount and network namespaces of its own. So if it and the container are killed, only files and an empty
-//! control group are left. When it is asked to end, the container is asked first, and has its grace. If it is killed,
-//! the kernel kills the container. If the container's program has opted out of that signal, the driver kills the
-//! container when it next looks at it.
+//! cgroup are left. On SIGTERM it stops the container gracefully first. If it is killed, the parent-death signal kills
+//! the container. If the container's program has disabled that signal, the driver kills it when it next reads its
+//! state.
 
 use std::error::Error;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufRead, PipeReader, Read, Write, pipe};
+use std::io::{self, BufRead, PipeReader, Write, pipe};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -27,42 +27,33 @@ use libcontainer::syscall::syscall::SyscallType;
 use rustix::fs::{FlockOperation, Mode, flock};
 use rustix::process::{Pid, PidfdFlags, WaitOptions, pidfd_open, setsid, umask, waitpid};
 use rustix::thread::{UnshareFlags, set_name, set_thread_groups, unshare_unsafe};
+use shoal_images::fs::{remove_tree, write_json};
 use shoal_protocol::spec::NodeNetwork;
 
+use self::error::SuperviseError;
+use self::rootfs::mounts;
+use self::security::{capabilities, seccomp};
+use self::stdio::{output, setup};
 use self::termination::Termination;
-use super::bundle::{
-    Bundle, BundleDir, CONNECTED, FOREIGN_CALL, FOREIGN_CALL_CODE, OUT_OF_MEMORY, Progress, State, wall_now, write_json,
-};
-use super::program::{self, SealedProgram};
+use super::bundle::{Bundle, BundleDir, CONNECTED, OUT_OF_MEMORY, ProcessState, Progress, SIGSYS_CODE, SIGSYS_MESSAGE};
+use super::clock::wall_now;
+use super::process::sealed_exe::{self, SealedExe};
 use super::{cgroup, process};
-use crate::trees::remove_tree;
 
-pub mod access;
-mod audience;
-pub mod capabilities;
 pub mod check;
-pub mod console;
-mod enter;
+pub mod error;
 pub mod exec;
 mod executor;
 mod health;
-mod mounts;
-mod network;
-mod plumbing;
-mod privileged;
-mod pty;
-pub mod rehearsal;
-mod resolver;
-mod rootfs;
+pub mod host_check;
+pub mod network;
+mod nsenter;
+pub mod preflight;
+pub(super) mod rootfs;
 mod runtime_spec;
-mod seccomp;
-pub mod streams;
+pub mod security;
+pub mod stdio;
 mod termination;
-pub mod trial;
-mod volume;
-
-pub use network::INTERFACE;
-pub use resolver::{asks_daemon, write as write_names};
 
 /// The hidden subcommand of `shoald`.
 pub const SUBCOMMAND: &str = "supervise";
@@ -71,36 +62,11 @@ pub const SUBCOMMAND: &str = "supervise";
 /// directory.
 const CONTAINER_NAME: &str = "container";
 
-/// Files in a container's directory that are mounted over those of the same name in its `/etc`.
-pub const NETWORK_FILES: [&str; 3] = ["hosts", "hostname", "resolv.conf"];
-
-/// Setting that decides how soon the kernel kills this process when memory runs out.
+/// The file with the OOM score adjustment of this process.
 const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 
-/// Time limit for another supervisor of the same container to end.
-const LOCK_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Upper bound on a reported error in bytes.
-const ERROR_BYTES_MAX: u64 = 4096;
-
-/// The reason why a container does not run.
-#[derive(Debug, thiserror::Error)]
-pub enum SuperviseError {
-    /// The task's settings cannot work on any node.
-    #[error("{0}")]
-    Invalid(String),
-    /// The kernel or the runtime failed.
-    #[error("{0}")]
-    Failed(String),
-    /// Another supervisor has started the container, so nothing is wrong.
-    #[error("another supervisor has started the container")]
-    AlreadyStarted,
-}
-
-impl SuperviseError {
-    fn io(what: &str, error: impl Into<io::Error>) -> Self {
-        Self::Failed(format!("{what}: {}", error.into()))
-    }
-}
+/// Timeout for another supervisor of the same container to end.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the subcommand. Must be called before any other thread is started.
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
@@ -112,18 +78,22 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     match supervise(&directory) {
         Ok(()) => ExitCode::SUCCESS,
         Err(SuperviseError::AlreadyStarted) => {
-            say(&Progress::Started);
+            send_progress(&Progress::Started);
             ExitCode::SUCCESS
         }
         Err(error) => {
-            say(&Progress::Failed { invalid: matches!(error, SuperviseError::Invalid(_)), error: error.to_string() });
+            send_progress(&Progress::Failed {
+                invalid: error.is_invalid(),
+                cause: error.exec_failure(),
+                error: error.to_string(),
+            });
             ExitCode::FAILURE
         }
     }
 }
 
-/// Sends a message to the driver. If the driver has ended, the next one finds everything in the files.
-fn say(progress: &Progress) {
+/// Sends a message to the driver. If the driver has exited, the next one finds everything in the files.
+fn send_progress(progress: &Progress) {
     if let Ok(mut line) = serde_json::to_string(progress) {
         line.push('\n');
         let _ = io::stdout().write_all(line.as_bytes());
@@ -131,12 +101,12 @@ fn say(progress: &Progress) {
 }
 
 fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
-    stand_alone()?;
+    isolate_process()?;
     let _lock = lock(directory, || Ok(directory.state()?.is_some()))?;
     let bundle =
         directory.bundle().map_err(|error| SuperviseError::io("failed to read the container's bundle", error))?;
-    let mut termination =
-        Termination::new(&bundle).map_err(|error| SuperviseError::io("failed to prepare for a shutdown", error))?;
+    let mut termination = Termination::new(&bundle)
+        .map_err(|error| SuperviseError::io("failed to install the handler for SIGTERM", error))?;
     let started = start(directory, &bundle);
     let (pid, streams) = match started {
         Ok(started) => started,
@@ -145,13 +115,13 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
             return Err(error);
         }
     };
-    say(&Progress::Started);
-    close_conversation();
+    send_progress(&Progress::Started);
+    close_daemon_pipes();
     let health = bundle.health.as_ref().map(|policy| health::Monitor::new(directory, &bundle.cgroup, policy));
     let recorded = match wait(pid, streams, &mut termination, health) {
         Ok(code) if cgroup::out_of_memory_kills(&bundle.cgroup) > 0 => directory.write_exit(code, OUT_OF_MEMORY),
-        Ok(code) if termination.has_begun() => directory.write_interruption(code),
-        Ok(code @ FOREIGN_CALL_CODE) => directory.write_exit(code, FOREIGN_CALL),
+        Ok(code) if termination.has_begun() => directory.write_shutdown_exit(code),
+        Ok(code @ SIGSYS_CODE) => directory.write_exit(code, SIGSYS_MESSAGE),
         Ok(code) => directory.write_exit(code, ""),
         Err(error) => directory.write_exit(255, &format!("failed to wait for the container: {error}")),
     };
@@ -160,27 +130,28 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
 }
 
 /// Prepares this process for starting processes in containers.
-fn stand_alone() -> Result<(), SuperviseError> {
+fn isolate_process() -> Result<(), SuperviseError> {
     // A container could change a program that is not a sealed copy.
-    SealedProgram::current().map_err(|error| SuperviseError::io("refused to enter a container", error))?;
-    let _ = set_name(program::COMMAND);
+    SealedExe::current().map_err(|error| SuperviseError::io("refused to enter a container", error))?;
+    let _ = set_name(sealed_exe::COMMAND);
     // This only fails if the process leads a session already, and then it is not needed.
     let _ = setsid();
     umask(Mode::from_raw_mode(0o022));
-    // If the container's user is to have no groups, the runtime leaves those of this process.
-    set_thread_groups(&[]).map_err(|error| SuperviseError::io("failed to give up the daemon's groups", error))
+    // If the container's user has no supplementary groups, the runtime keeps those of this process.
+    set_thread_groups(&[])
+        .map_err(|error| SuperviseError::io("failed to drop the daemon's supplementary groups", error))
 }
 
 /// Ensures that a container has only one supervisor, and that nobody else has mounted its writable layer. The kernel
 /// releases the lock when the process ends.
-fn lock(directory: &BundleDir, is_too_late: impl Fn() -> io::Result<bool>) -> Result<File, SuperviseError> {
+fn lock(directory: &BundleDir, is_started: impl Fn() -> io::Result<bool>) -> Result<File, SuperviseError> {
     let failed = |error: io::Error| SuperviseError::io("failed to lock the container", error);
     let file =
         OpenOptions::new().create(true).truncate(false).write(true).open(directory.path("lock")).map_err(failed)?;
-    let deadline = Instant::now() + LOCK_WAIT_MAX;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
-        if is_too_late().map_err(failed)? {
+        if is_started().map_err(failed)? {
             return Err(SuperviseError::AlreadyStarted);
         }
         match locked {
@@ -191,35 +162,37 @@ fn lock(directory: &BundleDir, is_too_late: impl Fn() -> io::Result<bool>) -> Re
     }
 }
 
-fn start(directory: &BundleDir, bundle: &Bundle) -> Result<(Pid, streams::Streams), SuperviseError> {
-    let apart = match bundle.plan.network {
+fn start(directory: &BundleDir, bundle: &Bundle) -> Result<(Pid, output::Streams), SuperviseError> {
+    let namespaces = match bundle.plan.network {
         NodeNetwork::Host => UnshareFlags::NEWNS,
         NodeNetwork::Bridge | NodeNetwork::None => UnshareFlags::NEWNS | UnshareFlags::NEWNET,
     };
     // SAFETY: file descriptor tables stay shared: only mounts and networks are separated, in a process with one thread.
-    unsafe { unshare_unsafe(apart) }.map_err(|error| SuperviseError::io("failed to create namespaces", error))?;
+    unsafe { unshare_unsafe(namespaces) }.map_err(|error| SuperviseError::io("failed to create namespaces", error))?;
     rootfs::detach_mounts().map_err(|error| SuperviseError::io("failed to detach the host's mounts", error))?;
-    say(&Progress::Waiting);
+    send_progress(&Progress::Waiting);
     let prepared = prepare(directory, bundle)?;
-    let Created { mut container, pid, streams, mut report } = create(directory, prepared)?;
-    say(&Progress::Listening);
+    let what = format!("exec {}", prepared.program);
+    let Created { mut container, pid, streams, error_pipe } = create(directory, prepared)?;
+    send_progress(&Progress::Listening);
     await_connection()?;
     network::configure(bundle)?;
 
     let identity = |pid| {
-        process::Identity::from_pid(pid).map_err(|error| SuperviseError::io("failed to look at the container", error))
+        process::ProcessId::from_pid(pid)
+            .map_err(|error| SuperviseError::io("failed to read the container's state", error))
     };
-    let state = State {
+    let state = ProcessState {
         supervisor: identity(std::process::id())?,
         container: identity(pid.as_raw_nonzero().get().unsigned_abs())?,
         started: wall_now(),
     };
     write_json(&directory.path("state.json"), &state)
         .map_err(|error| SuperviseError::io("failed to record the container's processes", error))?;
-    let result = container.start().map_err(|error| SuperviseError::Failed(chain(&error)));
-    let result = result.and_then(|()| match failure(&mut report) {
-        Some(error) => Err(SuperviseError::Invalid(error)),
-        None => Ok((pid, streams)),
+    let result = container.start().map_err(|error| SuperviseError::Failed(error_chain(&error)));
+    let result = result.and_then(|()| match executor::await_exec(error_pipe) {
+        Ok(()) => Ok((pid, streams)),
+        Err(error) => Err(SuperviseError::invalid(&what, &error)),
     });
     if let Err(error) = &result {
         // Docker's exit code for a program that cannot be executed.
@@ -243,7 +216,7 @@ fn prepare(directory: &BundleDir, bundle: &Bundle) -> Result<Prepared, Supervise
     rootfs::mount_layers(&directory.0, &bundle.layers).map_err(failed("failed to mount the layers of the image"))?;
     let root = rootfs::Root::open(&directory.0).map_err(failed("failed to open the root file system"))?;
     root.create_dir_all(&bundle.dir).map_err(|error| {
-        SuperviseError::Invalid(format!("failed to create working directory {}: {error}", bundle.dir))
+        SuperviseError::invalid(&format!("failed to create working directory {}", bundle.dir), &error)
     })?;
     let mounted = mounts::mount_all(directory, bundle, &root)?;
     let user = root.user(&bundle.user, &bundle.plan.spec.groups)?;
@@ -251,7 +224,7 @@ fn prepare(directory: &BundleDir, bundle: &Bundle) -> Result<Prepared, Supervise
     if !bundle.env.iter().any(|variable| variable.starts_with("HOME=")) {
         bundle.env.push(format!("HOME={}", user.home));
     }
-    let mut program = program_in(&root, &bundle)?;
+    let mut program = find_program(&root, &bundle)?;
     if bundle.init.is_some() {
         program = runtime_spec::INIT.to_owned();
         bundle.args.splice(0..0, [runtime_spec::INIT, "--"].map(str::to_owned));
@@ -263,20 +236,20 @@ fn prepare(directory: &BundleDir, bundle: &Bundle) -> Result<Prepared, Supervise
 }
 
 /// Returns the path by which a container's program is executed.
-fn program_in(root: &rootfs::Root, bundle: &Bundle) -> Result<String, SuperviseError> {
+fn find_program(root: &rootfs::Root, bundle: &Bundle) -> Result<String, SuperviseError> {
     let search = bundle.env.iter().find_map(|variable| variable.strip_prefix("PATH=")).unwrap_or_default();
     root.program(&bundle.args[0], &bundle.dir, search)
 }
 
-/// Compiles a container's filters for system calls.
+/// Compiles a container's seccomp filters.
 fn filters(bundle: &Bundle) -> Result<seccomp::Filters, seccompiler::BackendError> {
-    if bundle.plan.spec.privileges.is_some_and(|privileges| privileges.allows_all_calls()) {
+    if bundle.plan.spec.privileges.is_some_and(|privileges| privileges.is_seccomp_unconfined()) {
         return Ok(seccomp::Filters::default());
     }
     seccomp::Filters::compile(&capabilities::granted(&bundle.plan.spec, limits_devices()))
 }
 
-/// Returns true if the control groups of containers limit which devices they can open.
+/// Returns true if the cgroups of containers limit which devices they can open.
 fn limits_devices() -> bool {
     !cgroup::is_unified()
 }
@@ -285,18 +258,18 @@ fn limits_devices() -> bool {
 struct Created {
     container: Container,
     pid: Pid,
-    streams: streams::Streams,
-    report: PipeReader,
+    streams: output::Streams,
+    error_pipe: PipeReader,
 }
 
 fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, SuperviseError> {
     let failed = |error: io::Error| SuperviseError::io("failed to open the container's streams", error);
     let filters = filters(&prepared.bundle)
-        .map_err(|error| SuperviseError::Failed(format!("failed to compile the system call filter: {error}")))?;
-    let (report, report_of_container) = pipe().map_err(failed)?;
+        .map_err(|error| SuperviseError::Failed(format!("failed to compile the seccomp filter: {error}")))?;
+    let (error_pipe, error_writer) = pipe().map_err(failed)?;
     let bundle = prepared.bundle;
-    let (inside, outside) = plumbing::open(&bundle, prepared.uid).map_err(failed)?;
-    let [stdin, stdout, stderr] = inside.streams;
+    let (container_ends, supervisor_ends) = setup::open(&bundle, prepared.uid).map_err(failed)?;
+    let [stdin, stdout, stderr] = container_ends.streams;
     let (spec, capabilities) = runtime_spec::without_capabilities(prepared.spec)
         .ok_or_else(|| SuperviseError::Failed("the specification has no capabilities".to_owned()))?;
     let executor = executor::FilteringExecutor {
@@ -305,8 +278,8 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
         env: bundle.env.clone(),
         filters,
         capabilities,
-        report: Arc::new(File::from(OwnedFd::from(report_of_container))),
-        terminal: inside.terminal.map(Arc::new),
+        error_pipe: Arc::new(File::from(OwnedFd::from(error_writer))),
+        terminal: container_ends.terminal.map(Arc::new),
     };
     // An earlier attempt may have left files.
     let runtime = directory.path("runtime");
@@ -325,22 +298,22 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
             .with_detach(true)
             .build()
     };
-    let own = fs::read_to_string(OOM_SCORE);
-    let visit = cgroup::Visit::begin(&bundle.cgroup)
+    let oom_score = fs::read_to_string(OOM_SCORE);
+    let membership = cgroup::TemporaryMembership::join(&bundle.cgroup)
         .map_err(|error| SuperviseError::io("failed to enter the container's control group", error))?;
-    let container = build().map_err(|error| SuperviseError::Failed(chain(&error)))?;
-    drop(visit);
+    let container = build().map_err(|error| SuperviseError::Failed(error_chain(&error)))?;
+    drop(membership);
     // The runtime has set this process's score to the container's, so that the container inherits it. The supervisor
     // gets its own back: when the kernel kills a supervisor, the container ends, too.
-    if let Ok(own) = own {
-        let _ = fs::write(OOM_SCORE, own);
+    if let Ok(oom_score) = oom_score {
+        let _ = fs::write(OOM_SCORE, oom_score);
     }
     let pid = container
         .pid()
         .and_then(|pid| Pid::from_raw(pid.as_raw()))
-        .ok_or_else(|| SuperviseError::Failed("the runtime did not say which process it created".to_owned()))?;
-    let streams = outside.serve(&directory.0, &bundle).map_err(failed)?;
-    Ok(Created { container, pid, streams, report })
+        .ok_or_else(|| SuperviseError::Failed("the runtime reported no process ID".to_owned()))?;
+    let streams = supervisor_ends.serve(&directory.0, &bundle).map_err(failed)?;
+    Ok(Created { container, pid, streams, error_pipe })
 }
 
 /// Waits for the driver's message that the container's interface exists.
@@ -349,22 +322,12 @@ fn await_connection() -> Result<(), SuperviseError> {
     match io::stdin().lock().read_line(&mut line) {
         Ok(_) if line.trim_end() == CONNECTED => Ok(()),
         Ok(_) => Err(SuperviseError::Failed("the daemon ended while the container was being started".to_owned())),
-        Err(error) => Err(SuperviseError::io("failed to listen to the daemon", error)),
-    }
-}
-
-/// Returns the reason why the program could not be executed; `None` once it runs.
-fn failure(report: &mut impl Read) -> Option<String> {
-    let mut text = String::new();
-    match report.take(ERROR_BYTES_MAX).read_to_string(&mut text) {
-        Ok(0) => None,
-        Ok(_) => Some(text),
-        Err(error) => Some(error.to_string()),
+        Err(error) => Err(SuperviseError::io("failed to read from the daemon", error)),
     }
 }
 
 /// Closes the pipes to the driver, which may be replaced by another one while this process lives.
-fn close_conversation() {
+fn close_daemon_pipes() {
     if let Ok(null) = OpenOptions::new().read(true).write(true).open("/dev/null") {
         for standard in [libc::STDIN_FILENO, libc::STDOUT_FILENO] {
             // SAFETY: this replaces a descriptor that only the standard library's stateless handles use.
@@ -375,7 +338,7 @@ fn close_conversation() {
 
 fn wait(
     pid: Pid,
-    streams: streams::Streams,
+    streams: output::Streams,
     termination: &mut Termination,
     health: Option<health::Monitor>,
 ) -> io::Result<i32> {
@@ -401,7 +364,7 @@ fn reap(pid: Pid) -> io::Result<i32> {
     }
 }
 
-fn chain(error: &dyn Error) -> String {
+fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {

@@ -1,31 +1,27 @@
 //! Named volumes. `volumes/<name>/` has `_data`, which is mounted, and `volume.json` with the volume's settings.
 //!
-//! The first container that names a volume creates it, unless a user did. It is kept until a user removes it. Volumes
-//! without a name have the same form in their container's directory, and are removed with it.
+//! The first container that names a volume creates it, unless a user did. It is kept until a user removes it. Anonymous
+//! volumes have the same form in their container's directory, and are removed with it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 
-use async_trait::async_trait;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use shoal_control::task::ContainerPlan;
+use shoal_images::fs::{is_corrupt, read_json, write_json_durably};
 use shoal_protocol::WallTime;
 use shoal_protocol::spec::Mount;
-use shoal_protocol::spec::mount::{MountKind, Propagation, validate_volume_name};
+use shoal_protocol::spec::mount::{MountKind, Propagation};
 
-use super::Storage;
-use super::bundle::{self, Bundle, wall_now, write_durably};
-use super::device::Device;
-use super::inventory::blocking;
-use super::life::{Life, read_state};
-use crate::driver::volumes::{VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
-use crate::driver::{DriverError, make_sources};
-use crate::trees::discard;
+use self::device::Device;
+use super::clock::wall_now;
+use crate::driver::{DriverError, create_bind_sources};
+
+pub mod device;
 
 /// Name of the directory of all named volumes, below the node's data directory.
 pub const DIRECTORY: &str = "volumes";
@@ -48,13 +44,13 @@ pub struct VolumeRecord {
     pub options: BTreeMap<String, String>,
 }
 
-/// What a volume has, as far as this node knows without mounting anything.
+/// The content of a volume, as far as it is known without mounting anything.
 pub enum Content {
     /// Files, in this directory.
     Files(PathBuf),
-    /// Nothing, so that the next container puts its image's files there.
-    Nothing,
-    /// The volume is on its way, or on other storage.
+    /// No files, so the next container copies those of its image there.
+    Empty,
+    /// The volume has not arrived yet, or is on other storage.
     Unknown,
 }
 
@@ -64,12 +60,12 @@ impl VolumeDir {
         self.0.join("_data")
     }
 
-    /// Returns what the volume has, and creates nothing.
+    /// Returns the content of the volume, and creates nothing.
     pub fn content(&self) -> io::Result<Content> {
         Ok(match self.record()? {
             Some(record) if record.options.is_empty() => match fs::read_dir(self.data())?.next() {
                 Some(_) => Content::Files(self.data()),
-                None => Content::Nothing,
+                None => Content::Empty,
             },
             Some(_) | None => Content::Unknown,
         })
@@ -89,17 +85,17 @@ impl VolumeDir {
             Ok(Some(record)) => return Ok((record, lock)),
             Ok(None) => {}
             // The volume may be on other storage, for which an empty directory must not stand in.
-            Err(error) if bundle::is_damage(&error) && !options.is_empty() => {}
+            Err(error) if is_corrupt(&error) && !options.is_empty() => {}
             Err(error) => return Err(io::Error::other(format!("{error}; remove the volume and create it again"))),
         }
         fs::create_dir_all(self.data())?;
         let record = VolumeRecord { labels: labels.clone(), created: wall_now(), options: options.clone() };
-        write_durably(&self.0.join(RECORD), &record)?;
+        write_json_durably(&self.0.join(RECORD), &record)?;
         Ok((record, lock))
     }
 
-    /// Gives the volume the options that a mount names, if it has others. Fails if that would hide files of this node.
-    pub fn follow(&self, record: VolumeRecord, options: &BTreeMap<String, String>) -> io::Result<VolumeRecord> {
+    /// Replaces the volume's options by those of a mount. Fails if that would hide local files.
+    pub fn update_options(&self, record: VolumeRecord, options: &BTreeMap<String, String>) -> io::Result<VolumeRecord> {
         if options.is_empty() || record.options == *options {
             return Ok(record);
         }
@@ -108,15 +104,15 @@ impl VolumeDir {
             return Err(io::Error::other(text));
         }
         let record = VolumeRecord { options: options.clone(), ..record };
-        write_durably(&self.0.join(RECORD), &record).map(|()| record)
+        write_json_durably(&self.0.join(RECORD), &record).map(|()| record)
     }
 
-    /// Reads the settings; `None` for a volume that is incomplete, and that no container uses yet. One with files is a
-    /// directory of this node, whatever has become of its record.
-    fn record(&self) -> io::Result<Option<VolumeRecord>> {
-        match bundle::read_json(&self.0.join(RECORD)) {
+    /// Reads the settings; `None` for an incomplete volume, which no container uses yet. A volume with files counts as
+    /// a local directory even if its record is missing or corrupt.
+    pub(super) fn record(&self) -> io::Result<Option<VolumeRecord>> {
+        match read_json(&self.0.join(RECORD)) {
             Ok(None) if self.has_files()? => Ok(Some(VolumeRecord::default())),
-            Err(error) if bundle::is_damage(&error) && self.has_files()? => Ok(Some(VolumeRecord::default())),
+            Err(error) if is_corrupt(&error) && self.has_files()? => Ok(Some(VolumeRecord::default())),
             record => record,
         }
     }
@@ -129,127 +125,17 @@ impl VolumeDir {
     }
 }
 
-#[async_trait]
-impl Volumes for Storage {
-    async fn volumes(&self, sizes: bool) -> Result<Vec<VolumeInfo>, DriverError> {
-        let directory = self.data_dir.join(DIRECTORY);
-        blocking("failed to list volumes", move || list_volumes(&directory, sizes)).await
-    }
-
-    async fn remove_volume(&self, name: &str) -> Result<VolumeRemoval, DriverError> {
-        let what = "failed to remove the volume";
-        let volumes = self.data_dir.join(DIRECTORY);
-        let containers = self.containers.clone();
-        let name = name.to_owned();
-        let taken = {
-            // With this lock, no container with the volume is prepared meanwhile. Deleting its files may take minutes,
-            // so that happens later.
-            let _choosing = self.choosing.lock().await;
-            blocking(what, move || take_volume(&volumes, &containers, &name)).await?
-        };
-        match taken {
-            Ok(doomed) => blocking(what, move || Ok(discard(&doomed))).await.map(|_| VolumeRemoval::Removed),
-            Err(reason) => Ok(reason),
-        }
-    }
-
-    async fn create_volume(&self, name: &str, settings: &VolumeSettings) -> Result<VolumeInfo, DriverError> {
-        Device::parse(&settings.options).map_err(|error| DriverError::Invalid(format!("create {name}: {error}")))?;
-        validate_volume_name(name).map_err(|error| DriverError::Invalid(error.to_string()))?;
-        let volume = VolumeDir(self.data_dir.join(DIRECTORY).join(name));
-        let name = name.to_owned();
-        let settings = settings.clone();
-        let _choosing = self.choosing.lock().await;
-        let create = move || {
-            let (VolumeRecord { labels, created, options }, _) = volume.provide(&settings.labels, &settings.options)?;
-            let settings = VolumeSettings { labels, options };
-            Ok(VolumeInfo { name, settings, created, path: volume.data(), bytes: None, written: None })
-        };
-        blocking("failed to create the volume", create).await
-    }
-
-    async fn volume_users(&self) -> Result<Vec<VolumeUser>, DriverError> {
-        let volumes = self.data_dir.join(DIRECTORY);
-        let containers = self.containers.clone();
-        let list = move || {
-            let mut users = Vec::new();
-            for (directory, bundle) in bundle::list(&containers)? {
-                let named = bundle.volumes.values().filter(|volume| volume.0.parent() == Some(&volumes));
-                let named = named.filter_map(|volume| Some(volume.0.file_name()?.to_str()?.to_owned()));
-                let has_ended = match read_state(&directory) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => continue, // removed since it was listed
-                    life => match (life?, &bundle.standing) {
-                        (Life::Ended(record), Some(standing)) => !standing.restarts_after(record.code),
-                        (Life::Created, Some(_)) | (Life::Ended(_), None) => true,
-                        (Life::Created | Life::Running(_), _) => false,
-                    },
-                };
-                users.push(VolumeUser {
-                    volumes: named.collect(),
-                    container: bundle.container_id,
-                    task: bundle.standing.is_none().then_some(bundle.plan.task),
-                    name: bundle.plan.name,
-                    has_ended,
-                });
-            }
-            users.retain(|user| !user.volumes.is_empty());
-            Ok(users)
-        };
-        blocking("failed to list containers", list).await
-    }
-}
-
-/// Moves a volume out of the directory of all volumes, whole or not at all. Returns the new place of its files, or the
-/// reason why it stays. Files that are not deleted there are cleaned up with leftovers of containers, at the next start
-/// at the latest.
-fn take_volume(volumes: &Path, containers: &Path, name: &str) -> io::Result<Result<PathBuf, VolumeRemoval>> {
-    // A client's text becomes a part of a path only if it is the name of an existing volume.
-    let found = list_volumes(volumes, false)?.into_iter().find(|volume| volume.name == name);
-    let Some(volume) = found.map(|volume| VolumeDir(volumes.join(volume.name))) else {
-        return Ok(Err(VolumeRemoval::Missing));
-    };
-    let has_it = |bundle: &Bundle| bundle.volumes.values().any(|used| *used == volume);
-    let users = bundle::list_all(containers)?.into_iter().map(|(_, bundle)| bundle).filter(has_it);
-    let users: Vec<String> = users.map(|bundle| bundle.container_id).collect();
-    if !users.is_empty() {
-        return Ok(Err(VolumeRemoval::InUse(users)));
-    }
-    let since = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
-    let doomed = containers.join(format!("removed-volume-{since}"));
-    fs::rename(&volume.0, &doomed)?;
-    Ok(Ok(doomed))
-}
-
-fn list_volumes(directory: &Path, sizes: bool) -> io::Result<Vec<VolumeInfo>> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        let Ok(name) = entry.file_name().into_string() else { continue };
-        let volume = VolumeDir(entry.path());
-        let record = volume.record().or_else(|error| match bundle::is_damage(&error) {
-            true => Ok(Some(VolumeRecord::default())), // so that it can be removed
-            false => Err(error),
-        });
-        let Some(VolumeRecord { labels, created, options }) = record? else { continue };
-        let settings = VolumeSettings { labels, options };
-        let volume = VolumeInfo { name, settings, created, path: volume.data(), bytes: None, written: None };
-        found.push(if sizes { volume.measured()? } else { volume });
-    }
-    found.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok(found)
-}
-
 /// Returns the directories of a container's volumes, by mount target. `container` is the container's own directory.
 pub fn resolve(mounts: &[Mount], data_dir: &Path, container: &Path) -> BTreeMap<String, VolumeDir> {
     let volumes = mounts.iter().filter(|mount| mount.kind == MountKind::Volume);
     volumes
         .enumerate()
         .map(|(number, mount)| {
-            let place = match mount.source.as_str() {
+            let directory = match mount.source.as_str() {
                 "" => container.join(DIRECTORY).join(number.to_string()),
                 name => data_dir.join(DIRECTORY).join(name),
             };
-            (mount.target.clone(), VolumeDir(place))
+            (mount.target.clone(), VolumeDir(directory))
         })
         .collect()
 }
@@ -265,7 +151,7 @@ pub fn is_common_device(status: &rustix::fs::Stat) -> bool {
 
 /// Checks that this node can provide the mounts of a container.
 pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
-    make_sources(plan)?;
+    create_bind_sources(plan)?;
     for mount in &plan.spec.mounts {
         let driver = mount.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
         let device = driver.map(|driver| Device::parse(&driver.options)).transpose();
@@ -275,7 +161,7 @@ pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
         match mount.bind_options.clone().unwrap_or_default().propagation {
             Propagation::Shared | Propagation::Rshared => {
                 return Err(DriverError::Refused(format!(
-                    "a bind mount that passes mounts back to the node (at {}) is not supported by the embedded driver yet",
+                    "a bind mount with shared propagation (at {}) is not supported by the embedded driver yet",
                     mount.target
                 )));
             }
@@ -302,34 +188,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_damaged_record_hides_neither_its_volume_nor_others() {
-        let temporary = tempfile::tempdir().unwrap();
-        let none = BTreeMap::new();
-        let [full, empty] = ["full", "empty"].map(|name| VolumeDir(temporary.path().join(name)));
-        for volume in [&full, &empty] {
-            volume.provide(&none, &none).unwrap();
-            fs::write(volume.0.join(RECORD), "\0\0").unwrap();
-        }
-        fs::write(full.data().join("table"), "orders").unwrap();
-        assert_eq!(list_volumes(temporary.path(), false).unwrap().len(), 2);
-        assert!(full.provide(&none, &none).is_ok());
-        assert!(empty.provide(&none, &none).is_err(), "it may have been on other storage");
-    }
-
-    #[test]
     fn new_options_count_unless_they_would_hide_files() {
         let temporary = tempfile::tempdir().unwrap();
         let volume = VolumeDir(temporary.path().to_owned());
         let options = |device: &str| BTreeMap::from([("device".to_owned(), device.to_owned())]);
         let (plain, _) = volume.provide(&BTreeMap::new(), &BTreeMap::new()).unwrap();
-        let first = volume.follow(plain.clone(), &options(":/a")).unwrap();
-        assert_eq!(volume.follow(first, &options(":/b")).unwrap().options, options(":/b"));
+        let first = volume.update_options(plain.clone(), &options(":/a")).unwrap();
+        assert_eq!(volume.update_options(first, &options(":/b")).unwrap().options, options(":/b"));
         fs::write(volume.data().join("table"), "orders").unwrap();
-        assert!(volume.follow(plain, &options(":/a")).is_err());
+        assert!(volume.update_options(plain, &options(":/a")).is_err());
     }
 
     #[test]
-    fn volumes_without_a_name_are_their_containers() {
+    fn anonymous_volumes_are_in_their_containers_directory() {
         let volume = |source: &str, target: &str| Mount {
             kind: MountKind::Volume,
             source: source.to_owned(),
@@ -337,51 +208,14 @@ mod tests {
             ..Mount::default()
         };
         let mounts = [volume("", "/a"), volume("shared", "/b"), volume("", "/c")];
-        let places = resolve(&mounts, Path::new("/data"), Path::new("/data/containers/1"));
-        let places: Vec<_> =
-            places.iter().map(|(target, place)| (target.as_str(), place.0.to_str().unwrap())).collect();
+        let directories = resolve(&mounts, Path::new("/data"), Path::new("/data/containers/1"));
+        let directories: Vec<_> =
+            directories.iter().map(|(target, directory)| (target.as_str(), directory.0.to_str().unwrap())).collect();
         let want = [
             ("/a", "/data/containers/1/volumes/0"),
             ("/b", "/data/volumes/shared"),
             ("/c", "/data/containers/1/volumes/2"),
         ];
-        assert_eq!(places, want);
-    }
-
-    #[test]
-    fn a_volume_is_taken_away_whole_if_it_is_one() {
-        let directory = tempfile::tempdir().unwrap();
-        let volumes = directory.path().join("volumes");
-        let containers = directory.path().join("containers");
-        fs::create_dir(&containers).unwrap();
-        fs::create_dir_all(volumes.join("a/_data/b")).unwrap();
-        let record = VolumeRecord { labels: BTreeMap::new(), created: WallTime(7), options: BTreeMap::new() };
-        bundle::write_json(&volumes.join("a").join(RECORD), &record).unwrap();
-        for name in ["../volumes/a", "..", "b"] {
-            assert_eq!(take_volume(&volumes, &containers, name).unwrap(), Err(VolumeRemoval::Missing), "{name}");
-        }
-        let taken = take_volume(&volumes, &containers, "a").unwrap().unwrap();
-        assert!(taken.join("_data/b").is_dir() && taken.parent() == Some(&containers));
-        assert_eq!(fs::read_dir(&volumes).unwrap().count(), 0);
-    }
-
-    #[test]
-    fn volumes_are_listed_by_name() {
-        let directory = tempfile::tempdir().unwrap();
-        for name in ["b", "a", "half"] {
-            fs::create_dir_all(directory.path().join(name).join("_data")).unwrap();
-        }
-        let record = VolumeRecord {
-            labels: [("k".to_owned(), "v".to_owned())].into(),
-            created: WallTime(7),
-            options: BTreeMap::new(),
-        };
-        for name in ["b", "a"] {
-            bundle::write_json(&directory.path().join(name).join(RECORD), &record).unwrap();
-        }
-        let found = list_volumes(directory.path(), true).unwrap();
-        let names: Vec<_> = found.iter().map(|volume| (volume.name.as_str(), volume.created, volume.bytes)).collect();
-        assert_eq!(names, [("a", WallTime(7), Some(0)), ("b", WallTime(7), Some(0))]);
-        assert_eq!(found[0].settings.labels["k"], "v");
+        assert_eq!(directories, want);
     }
 }

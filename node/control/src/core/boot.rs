@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use shoal_protocol::catalog::Report;
+use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::record::Record;
 use shoal_protocol::token::RoleGrant;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{ClusterId, NodeId};
 
-use super::replica::lineage::LeftBehind;
 use crate::lease;
+use crate::stale_state::lineage_switch::LostChanges;
 
 /// What [`super::Control::new`] needs.
 #[derive(Debug, Clone)]
@@ -28,16 +28,16 @@ pub struct Boot {
     pub records: Vec<Record>,
     /// The lease state on disk; `None` if the node has never voted nor learned of voters.
     pub leases: Option<lease::Durable>,
-    /// This node's place in the catalog's history, with a pending proposal if it stores one; `None` if nothing is on
+    /// This node's position in the catalog's history, with a pending proposal if it stores one; `None` if nothing is on
     /// disk about it yet.
-    pub catalog: Option<Report>,
+    pub catalog: Option<HistoryReport>,
     /// Changes that this node had and that were lost when the cluster was recovered without it, if there are any.
-    pub left_behind: Option<LeftBehind>,
+    pub lost_changes: Option<LostChanges>,
     /// True if this daemon ran as a member before. Then it may have granted leases that have not expired.
     pub restarted: bool,
     /// Time after which a voter that is down loses its vote to another manager.
     pub voter_timeout: Duration,
-    /// Number of nodes up to which all are linked to each other: see [`crate::wiring`].
+    /// Number of nodes up to which all are linked to each other: see [`crate::topology`].
     pub mesh_limit: usize,
     /// The status that this node reports of itself.
     pub status: NodeStatus,
@@ -45,7 +45,7 @@ pub struct Boot {
     pub serves_host_ports: bool,
     /// The addresses at which members were last reached.
     pub addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
-    /// Seed for everything random, such as new IDs and choices between equal options.
+    /// Seed foreverything random, such as new IDs and choices between equal options.
     pub seed: u64,
     /// Safety rules to switch off, so that tests can show that their checks notice it. All rules are on by default.
     pub faults: Faults,
@@ -56,8 +56,8 @@ pub struct Boot {
 pub struct Faults {
     /// Accept writes of replaced lease holders, which have lower epochs.
     pub no_fencing: bool,
-    /// Believe that the disk is the one that this node used last.
-    pub no_doubt: bool,
+    /// Disable the detection of disk rollbacks.
+    pub no_rollback_detection: bool,
     /// Never compare replicated states with other nodes.
     pub no_repair: bool,
     /// Safety rules of [`crate::lease`] to switch off.

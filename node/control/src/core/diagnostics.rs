@@ -1,11 +1,11 @@
-//! Keeps the problems of this node, such as failed writes, until they are solved. Operators see them in `shoal status`.
+//! Diagnostics for `shoal status`: the warnings about this node's current problems, such as failed disk writes.
 
 use std::collections::BTreeMap;
 
-use shoal_protocol::Key;
+use shoal_protocol::{Key, NodeId};
 
-use super::Control;
-use super::news::Notice;
+use super::telemetry::Notice;
+use crate::lease::Leases;
 use crate::store::Store;
 
 /// Upper bound on the refused values that are kept. Further ones are only logged.
@@ -29,20 +29,20 @@ impl DiskErrors {
         self.full.as_deref()
     }
 
-    /// Notes whether the disk has room for records. Returns what operators have to know.
+    /// Sets or clears the reason why the disk is full. Returns a notice if the error is new.
     pub(super) fn set_full(&mut self, refusal: Option<String>) -> Option<Notice> {
         let notice = refusal.as_deref().and_then(|error| self.refused(error));
         self.full = refusal;
         notice
     }
 
-    /// Notes that the disk refused a write. Returns what operators have to know, unless they know it.
+    /// Notes that the disk refused a write. Returns a notice if the error is new.
     pub(super) fn refused(&mut self, error: &str) -> Option<Notice> {
         if self.last.as_deref() == Some(error) {
             return None;
         }
         self.last = Some(error.to_owned());
-        Some(Notice::Trouble(format!("the disk refuses writes: {error}")))
+        Some(Notice::Warning(format!("the disk refuses writes: {error}")))
     }
 
     /// Notes that the disk accepted a write.
@@ -51,6 +51,12 @@ impl DiskErrors {
         if self.full.is_none() {
             self.last = None;
         }
+    }
+
+    /// Returns the warning for operators while the disk refuses writes.
+    pub(super) fn warning(&self) -> Option<String> {
+        let error = self.full.as_ref().or(self.last.as_ref())?;
+        Some(format!("this node's disk refuses writes: {error}"))
     }
 }
 
@@ -61,12 +67,12 @@ pub(super) struct RefusedValues {
 }
 
 impl RefusedValues {
-    /// Notes that a value was refused. Returns what operators have to know, unless they know it.
+    /// Notes that a value was refused. Returns a notice if the reason is new.
     pub(super) fn record_refusal(&mut self, key: Key, reason: String, store: &Store) -> Option<Notice> {
         if self.reasons.get(&key) == Some(&reason) {
             return None;
         }
-        let notice = Notice::Trouble(refusal(&key, &reason, store));
+        let notice = Notice::Warning(refusal(&key, &reason, store));
         if self.reasons.len() < REFUSED_MAX || self.reasons.contains_key(&key) {
             self.reasons.insert(key, reason);
         }
@@ -84,35 +90,23 @@ impl RefusedValues {
     }
 }
 
-impl Control {
-    /// Returns the descriptions of all current problems of this node.
-    pub fn troubles(&self) -> Vec<String> {
-        let store = self.replica.store();
-        let disk = self.outbox.disk_errors();
-        let disk = disk
-            .full
-            .as_ref()
-            .or(disk.last.as_ref())
-            .into_iter()
-            .map(|error| format!("this node's disk refuses writes: {error}"));
-        let past = self.past.trouble();
-        let late = self.leadership.leases().is_catching_up() && past.is_none();
-        let late =
-            late.then(|| "this node has become a voter but has not caught up with the other voters yet".to_owned());
-        let unreadable = store.quarantined().take(UNREADABLE_MAX).filter_map(|(key, error)| {
-            Some(format!("this node cannot read the record of {}: {}", describe(&key, store), error?))
-        });
-        let unreached = self.nodes.reached_by_others().map(|node| {
-            let node = store.hostname_or_id(node);
-            format!(
-                "failed to reach node {node}, although other nodes reach it; check the network between the two nodes"
-            )
-        });
-        let others = late.into_iter().chain(past).chain(disk).chain(self.replica.refused_values()).chain(unreadable);
-        let clocks = self.clocks.differences(self.me, store);
-        let lineages = self.told_of_strays().chain(self.replica.told_of_former_lineage());
-        others.chain(unreached).chain(clocks).chain(lineages).collect()
-    }
+/// Returns a warning if this node is a voter that cannot vote yet.
+pub(super) fn lagging_voter(leases: &Leases) -> Option<String> {
+    let warning = "this node has become a voter but has not caught up with the other voters yet";
+    leases.is_catching_up().then(|| warning.to_owned())
+}
+
+/// Returns warnings about the records that this version cannot decode.
+pub(super) fn unreadable_records(store: &Store) -> impl Iterator<Item = String> {
+    store.quarantined().take(UNREADABLE_MAX).filter_map(|(key, error)| {
+        Some(format!("this node cannot read the record of {}: {}", describe(&key, store), error?))
+    })
+}
+
+/// Returns the warning about a node that only other nodes can reach.
+pub(super) fn unreachable_node(node: NodeId, store: &Store) -> String {
+    let node = store.hostname_or_id(node);
+    format!("failed to reach node {node}, although other nodes reach it; check the network between the two nodes")
 }
 
 fn refusal(key: &Key, reason: &str, store: &Store) -> String {
@@ -156,8 +150,8 @@ mod tests {
     use shoal_protocol::{Now, Time};
 
     use super::*;
-    use crate::core::testing::{ME, alone};
-    use crate::core::{Action, Event};
+    use crate::core::testing::{ME, single_manager};
+    use crate::core::{Action, Control, Event};
 
     fn status(label_bytes: usize) -> NodeStatus {
         NodeStatus {
@@ -168,27 +162,27 @@ mod tests {
     }
 
     fn logged(control: &mut Control) -> Vec<String> {
-        let notices = control.take_news().notices.into_iter();
-        notices.filter_map(|notice| if let Notice::Trouble(what) = notice { Some(what) } else { None }).collect()
+        let notices = control.take_telemetry().notices.into_iter();
+        notices.filter_map(|notice| if let Notice::Warning(warning) = notice { Some(warning) } else { None }).collect()
     }
 
     #[test]
     fn a_value_that_is_too_large_causes_a_warning_until_it_fits() {
-        let mut control = alone(status(600 * 1024));
-        let troubles = control.troubles();
+        let mut control = single_manager(status(600 * 1024));
+        let troubles = control.warnings();
         assert_eq!(troubles.len(), 1);
         assert!(troubles[0].starts_with("failed to write the status of this node: "), "{troubles:?}");
         assert_eq!(logged(&mut control), troubles, "the log has it as well");
         control.handle_event(Event::Status(Box::new(status(601 * 1024))), Now::default());
-        assert_eq!(control.troubles().len(), 1);
+        assert_eq!(control.warnings().len(), 1);
         control.handle_event(Event::Status(Box::new(status(10))), Now::default());
-        assert!(control.troubles().is_empty());
+        assert!(control.warnings().is_empty());
         assert_eq!(control.store().node_status(ME).unwrap().engine_labels["big"].len(), 10);
     }
 
     #[test]
     fn a_disk_that_refuses_causes_a_warning_until_it_works() {
-        let mut control = alone(status(1));
+        let mut control = single_manager(status(1));
         let mut now = Now::default();
         let mut tokens = Vec::new();
         let mut troubles = Vec::new();
@@ -206,13 +200,13 @@ mod tests {
                 control.handle_event(Event::PersistFailed { token, error }, now);
             }
         }
-        assert_eq!(control.troubles(), ["this node's disk refuses writes: no space left on device: /data/store.redb"]);
+        assert_eq!(control.warnings(), ["this node's disk refuses writes: no space left on device: /data/store.redb"]);
         assert_eq!(troubles.len(), 1, "once: {troubles:?}");
         now.time = now.time + Duration::from_secs(10);
         control.handle_event(Event::Tick, now);
         let token = std::iter::from_fn(|| control.poll_action())
             .find_map(|action| if let Action::Persist { token, .. } = action { Some(token) } else { None });
         control.handle_event(Event::Persisted { token: token.unwrap() }, now);
-        assert!(control.troubles().is_empty());
+        assert!(control.warnings().is_empty());
     }
 }

@@ -1,10 +1,10 @@
-//! Decides when the cluster's root and the managers' key are replaced: when a node that knows the key is no manager any
-//! more, or when a user asks for it.
+//! Key rotation: replaces the root certificate and the managers' key when a node that knows the key stops being a
+//! manager, or when a user requests it.
 //!
 //! The holder of the catalog lease does this, because its state has every acknowledged change of roles. It looks at the
-//! state rather than at events, so a new holder continues where the last one stopped. First it has the next key
-//! generation written in one write. Then it has the secrets and registry credentials encrypted again that still use an
-//! older key, one after the other.
+//! state rather than at events, so a new holder continues where the last one stopped. It first requests the next key
+//! generation in a single write. Then it re-encrypts, one at a time, the secrets and registry credentials that use an
+//! older key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -16,18 +16,23 @@ use shoal_protocol::value::{ClusterObject, ServiceObject};
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{Key, Kind, NodeId, Now, Time};
 
-use super::{Action, Control};
+use super::catalog::requests::Requests;
+use super::event::Action;
+use super::leadership::Leadership;
+use super::membership::nodes::Nodes;
+use super::outbox::Outbox;
+use crate::lease::Leases;
 use crate::store::Store;
 
 /// Time after which a missing write is requested again.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time within which keys are replaced, unless something is wrong. Operators are told from then on.
+/// Time after which a pending rotation causes a warning.
 const OVERDUE_AFTER: Duration = Duration::from_secs(10);
 
 /// The effect of a user's change of the cluster on the unlock key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Relocking {
+pub enum UnlockKeyChange {
     /// The unlock key stays as it is, or there is none.
     Keep,
     /// A new unlock key is needed.
@@ -36,7 +41,7 @@ pub enum Relocking {
     Drop,
 }
 
-impl Relocking {
+impl UnlockKeyChange {
     /// Decides from whether managers were locked before (`was`), whether they will be (`is`), and whether the user
     /// asked for a new key.
     pub fn decide(was: bool, is: bool, rotates: bool) -> Result<Self, WriteError> {
@@ -54,10 +59,10 @@ impl Relocking {
 
 /// The state between two checks of the keys.
 #[derive(Debug, Default)]
-pub(super) struct Keys {
+pub(super) struct KeyRotation {
     /// True if records have changed on which the keys depend.
     is_stale: bool,
-    ask_again: Option<Time>,
+    retry_at: Option<Time>,
     /// The time since which the root and the managers' key have to be replaced.
     due_since: Option<Time>,
     /// The last secret or service that was to be encrypted again. The next check goes on after it, so that one that
@@ -65,10 +70,62 @@ pub(super) struct Keys {
     resealed: Option<Key>,
 }
 
-impl Keys {
-    /// Has the keys checked again, because records have changed.
-    pub(super) fn mark(&mut self) {
+impl KeyRotation {
+    /// Schedules a check of the keys, because records have changed.
+    pub(super) fn mark_stale(&mut self) {
         self.is_stale = true;
+    }
+
+    /// Returns a warning if a key rotation is overdue.
+    pub(super) fn overdue_rotation(&self, store: &Store, leases: &Leases, now: Time) -> Option<String> {
+        self.due_since.filter(|since| now.since(*since) >= OVERDUE_AFTER)?;
+        let holder = leases.holder(LeaseId::CATALOG).map(|(holder, _)| store.hostname_or_id(holder));
+        let cause =
+            holder.map_or_else(|| "there is no quorum".to_owned(), |holder| format!("the log of {holder} says why"));
+        Some(format!(
+            "the rotation of the cluster's keys is overdue ({cause}): until then earlier join tokens work, and \
+             former managers can read secrets"
+        ))
+    }
+
+    /// Requests the next missing change of the keys, one at a time.
+    pub(super) fn update(
+        &mut self,
+        me: NodeId,
+        store: &Store,
+        leadership: &Leadership,
+        requests: &mut Requests,
+        outbox: &mut Outbox,
+        now: Now,
+    ) {
+        let again = self.retry_at.is_some_and(|at| at <= now.time);
+        if !std::mem::take(&mut self.is_stale) && !again {
+            return;
+        }
+        let is_due = is_rotation_due(store);
+        self.due_since = is_due.then(|| self.due_since.unwrap_or(now.time));
+        self.retry_at = None;
+        // A holder that was just demoted must not create the next key.
+        if !has_manager_spec(store, me) || leadership.writable_epoch(LeaseId::CATALOG, store, now.time).is_none() {
+            return;
+        }
+        let Some(cluster) = store.cluster() else { return };
+        if let Some(noted) = with_all_managers(store, cluster) {
+            requests.add_internal(Write::UpdateCluster { cluster: Box::new(noted) }, now.time);
+        } else if is_rotation_due(store) {
+            outbox.push(Action::RotateKeys);
+        } else {
+            let old = sealed_before(store, cluster.key_generation);
+            let after = self.resealed.map_or(Bound::Unbounded, Bound::Excluded);
+            let Some(&next) = old.range((after, Bound::Unbounded)).next().or(old.first()) else { return };
+            self.resealed = Some(next);
+            match next {
+                Key::Service(service) => outbox.push(Action::ResealCredentials { service }),
+                Key::Object(_, secret) => outbox.push(Action::Reseal { secret }),
+                _ => {}
+            }
+        }
+        self.retry_at = Some(now.time + RETRY_INTERVAL);
     }
 }
 
@@ -78,13 +135,13 @@ impl Keys {
 /// That is safe even if this node's state is old. A node that a key generation excludes is not listed as its owner. A
 /// listed node that was demoted since could have had the key before; that is why the next generation is on its way.
 pub fn may_have_key(store: &Store, node: NodeId) -> bool {
-    store.cluster().is_some_and(|cluster| cluster.keys.contains_key(&node)) && is_named_manager(store, node)
+    store.cluster().is_some_and(|cluster| cluster.keys.contains_key(&node)) && has_manager_spec(store, node)
 }
 
 /// Returns whether the root and the managers' key have to be replaced.
 pub fn is_rotation_due(store: &Store) -> bool {
-    let is_stranger = |node: &NodeId| !is_named_manager(store, *node);
-    store.cluster().is_some_and(|cluster| cluster.rotate || cluster.keys.keys().any(is_stranger))
+    let is_former_manager = |node: &NodeId| !has_manager_spec(store, *node);
+    store.cluster().is_some_and(|cluster| cluster.rotate || cluster.keys.keys().any(is_former_manager))
 }
 
 /// Returns the managers that are to own the next managers' key, with the public keys to encrypt it for. `public_key`
@@ -95,76 +152,28 @@ pub fn next_owners<T>(store: &Store, public_key: impl Fn(NodeId) -> Option<T>) -
     managers.map(|(node, ..)| (node, public_key(node))).collect()
 }
 
-fn is_named_manager(store: &Store, node: NodeId) -> bool {
+fn has_manager_spec(store: &Store, node: NodeId) -> bool {
     store.node_spec(node).is_some_and(|spec| spec.role == Role::Manager)
 }
 
-impl Control {
-    /// Returns whether no other manager has the current managers' key. A manager that is down or has not reported its
-    /// status counts as having it.
-    pub fn is_key_lost(&self) -> bool {
-        let store = self.replica.store();
-        let Some(cluster) = store.cluster() else { return false };
-        let may_have_it = |node: &NodeId| {
-            let said = store.node_status(*node);
-            said.is_none() || !self.nodes.is_alive(*node) || cluster.is_key_known_to(*node, said)
-        };
-        let others = cluster.keys.keys().filter(|node| **node != self.me && is_named_manager(store, **node));
-        !others.into_iter().any(may_have_it)
-    }
+/// Returns whether no other manager has the current managers' key. A manager that is down or has not reported its
+/// status counts as having it.
+pub(super) fn is_key_lost(store: &Store, nodes: &Nodes) -> bool {
+    let Some(cluster) = store.cluster() else { return false };
+    let may_have_it = |node: &NodeId| {
+        let reported = store.node_status(*node);
+        reported.is_none() || !nodes.is_alive(*node) || cluster.is_key_known_to(*node, reported)
+    };
+    let others = cluster.keys.keys().filter(|node| **node != nodes.me() && has_manager_spec(store, **node));
+    !others.into_iter().any(may_have_it)
+}
 
-    /// Returns whether keys have to be replaced, or a live member still has a certificate of a former root.
-    pub fn is_rotation_under_way(&self) -> bool {
-        let store = self.replica.store();
-        let Some(cluster) = store.cluster() else { return false };
-        let lags =
-            |node| store.node_status(node).is_some_and(|status| status.granted.key_generation < cluster.key_generation);
-        is_rotation_due(store) || store.nodes().any(|(node, ..)| self.nodes.is_alive(node) && lags(node))
-    }
-
-    /// Returns the message for operators if keys were to be replaced and are not.
-    pub fn overdue_rotation(&self, now: Time) -> Option<String> {
-        self.keys.due_since.filter(|since| now.since(*since) >= OVERDUE_AFTER)?;
-        let holder = self.leases().holder(LeaseId::CATALOG).map(|(holder, _)| self.store().hostname_or_id(holder));
-        let whose =
-            holder.map_or_else(|| "there is no quorum".to_owned(), |holder| format!("the log of {holder} says why"));
-        Some(format!(
-            "the cluster's keys were to be replaced and are not yet ({whose}): until then earlier join tokens work, and \
-             former managers can read secrets"
-        ))
-    }
-
-    /// Requests the next missing change of the keys, one at a time.
-    pub(super) fn watch_keys(&mut self, now: Now) {
-        let again = self.keys.ask_again.is_some_and(|at| at <= now.time);
-        if !std::mem::take(&mut self.keys.is_stale) && !again {
-            return;
-        }
-        let is_due = is_rotation_due(self.replica.store());
-        self.keys.due_since = is_due.then(|| self.keys.due_since.unwrap_or(now.time));
-        self.keys.ask_again = None;
-        // A holder that was just demoted must not create the next key.
-        if !is_named_manager(self.replica.store(), self.me) || self.uses(LeaseId::CATALOG, now.time).is_none() {
-            return;
-        }
-        let Some(cluster) = self.replica.store().cluster() else { return };
-        if let Some(noted) = noting_managers(self.replica.store(), cluster) {
-            self.requests.add_own(Write::UpdateCluster { cluster: Box::new(noted) }, now.time);
-        } else if is_rotation_due(self.replica.store()) {
-            self.outbox.push(Action::Rotate);
-        } else {
-            let old = sealed_before(self.replica.store(), cluster.key_generation);
-            let after = self.keys.resealed.map_or(Bound::Unbounded, Bound::Excluded);
-            let Some(&next) = old.range((after, Bound::Unbounded)).next().or(old.first()) else { return };
-            self.keys.resealed = Some(next);
-            match next {
-                Key::Service(service) => self.outbox.push(Action::ResealCredentials { service }),
-                Key::Object(_, secret) => self.outbox.push(Action::Reseal { secret }),
-                _ => {}
-            }
-        }
-        self.keys.ask_again = Some(now.time + ASK_AGAIN_AFTER);
-    }
+/// Returns whether keys have to be replaced, or a live member still has a certificate of a former root.
+pub(super) fn is_rotation_under_way(store: &Store, nodes: &Nodes) -> bool {
+    let Some(cluster) = store.cluster() else { return false };
+    let lags =
+        |node| store.node_status(node).is_some_and(|status| status.granted.key_generation < cluster.key_generation);
+    is_rotation_due(store) || store.nodes().any(|(node, ..)| nodes.is_alive(node) && lags(node))
 }
 
 /// Returns the secrets and services that have data encrypted with a key of an earlier generation.
@@ -179,7 +188,7 @@ fn sealed_before(store: &Store, key_generation: u64) -> BTreeSet<Key> {
 
 /// Returns the cluster's settings with all managers listed as owners of the key, or `None` if they are listed
 /// already.
-fn noting_managers(store: &Store, cluster: &ClusterObject) -> Option<ClusterObject> {
+fn with_all_managers(store: &Store, cluster: &ClusterObject) -> Option<ClusterObject> {
     let managers = store.nodes().filter(|(_, _, spec)| spec.role == Role::Manager).map(|(node, ..)| node);
     let missing: Vec<NodeId> = managers.filter(|node| !cluster.keys.contains_key(node)).collect();
     let mut noted = (!missing.is_empty()).then(|| cluster.clone())?;

@@ -1,13 +1,11 @@
-//! Continues a cluster from the state of one manager after a majority of its voters was lost for good. This begins a
-//! new lineage.
+//! Disaster recovery: starts a new lineage from one manager's state after a majority of the voters is permanently lost.
 //!
-//! It is a pure change of what is on a node's disk, made while the node's decisions do not run. Restoring a backup
-//! works in the same way, and so does a majority that goes on after a recovery of which it had no part: see
-//! `strays.rs`.
+//! Recovery is a pure transformation of a node's stored state, applied while its decisions are stopped. It is also used
+//! to restore a backup, and by a live majority to supersede a stray lineage (`stale_state/stray_lineages.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_protocol::catalog::{Position, Report};
+use shoal_protocol::catalog::{HistoryReport, Position};
 use shoal_protocol::codec::CodecError;
 use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::lineage::Lineage;
@@ -18,9 +16,14 @@ use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, NodeId, Now, Stamp, WallTime};
 
 use super::bootstrap::voters_stamp;
-use super::replica::lineage::describe;
-use super::{Control, is_of_lineage, lease_of};
-use crate::lease::{Durable, Granted, Holder};
+use super::membership::nodes::Nodes;
+use super::membership::roles::Roles;
+use super::replication::replica::Replica;
+use crate::clock_skew::ClockSkew;
+use crate::lease::{Durable, Granted, Holder, Leases};
+use crate::stale_state::lineage_switch;
+use crate::store::Store;
+use crate::store::key_kinds::{has_lineage, lease_of};
 use crate::view::Health;
 
 /// Smallest number of `Version.Index` values that are skipped. A client may have read an index from the lost part of
@@ -35,78 +38,81 @@ pub struct Recovered {
     /// The new voters, and the epochs that were used before.
     pub leases: Durable,
     /// The position at which the history of the catalog continues.
-    pub catalog: Report,
+    pub catalog: HistoryReport,
     /// Descriptions for operators of the changes in the last proposal, if this node did not know whether it was
     /// decided. They are part of the state now.
-    pub unsure: Vec<String>,
+    pub in_doubt: Vec<String>,
 }
 
-/// The moment at which a lineage begins.
+/// The parameters of a new lineage.
 #[derive(Debug, Clone)]
-pub struct Beginning {
+pub struct LineageStart {
     /// The time by this node's clock.
     pub now: WallTime,
     /// The time by the clock that is furthest ahead, as far as this node knows.
     pub latest: WallTime,
     /// Makes sure that two managers that recover at the same moment get different lineages.
     pub random: u64,
-    /// The stray lineages against which a majority goes on in this one; none if a majority was lost.
+    /// The stray lineages that a live majority supersedes with this one; empty if the majority was lost.
     pub strays: BTreeSet<u64>,
 }
 
-impl Control {
-    /// Returns the state with which this node would continue alone. `answering` are the nodes that were dialled for
-    /// this and answered: a daemon that has just started has not heard from anybody yet.
-    pub fn recover(&self, answering: &BTreeSet<NodeId>, now: Now, random: u64) -> Result<Recovered, WriteError> {
-        self.may_recover(answering, now)?;
-        self.begin_lineage(BTreeSet::new(), now, random)
+/// Fails if this node is no manager, or if a majority of the voters answers.
+pub(super) fn check_allowed(
+    store: &Store,
+    nodes: &Nodes,
+    leases: &Leases,
+    answering: &BTreeSet<NodeId>,
+    now: Now,
+) -> Result<(), WriteError> {
+    let roles = Roles::new(store, nodes, leases.voters());
+    if !roles.is_manager(nodes.me()) {
+        return Err(roles.not_manager());
     }
+    if leases.has_quorum(now.time) {
+        let text = "a majority of the managers that vote answers: there is nothing to recover";
+        return Err(WriteError::Precondition(text.to_owned()));
+    }
+    if let Some(node) = incompatible_voter(nodes, leases.voters()) {
+        let name = store.hostname_or_id(node);
+        let text = format!("{name} runs a version that this one cannot talk to, and is not lost: upgrade it");
+        return Err(WriteError::Precondition(text));
+    }
+    let voters = leases.voters();
+    let reachable: Vec<NodeId> =
+        voters.members.iter().copied().filter(|voter| *voter == nodes.me() || answering.contains(voter)).collect();
+    if reachable.len() >= voters.majority() {
+        let names: Vec<String> = reachable.into_iter().map(|voter| store.hostname_or_id(voter)).collect();
+        return Err(WriteError::Precondition(format!(
+            "there is nothing to recover: {} are reachable, a majority of the managers that vote; if there is no \
+             quorum in a minute, 'shoal status' tells why",
+            names.join(", ")
+        )));
+    }
+    Ok(())
+}
 
-    /// Returns the state with which this node continues as the only voter, in a later lineage than the `strays`.
-    pub(super) fn begin_lineage(&self, strays: BTreeSet<u64>, now: Now, random: u64) -> Result<Recovered, WriteError> {
-        let records = self.replica.store().keys().filter_map(|key| self.replica.store().record(key));
-        let catalog = self.replica.report().clone();
-        let beginning = Beginning { now: now.wall, latest: self.clocks.latest(now.wall), random, strays };
-        recover(self.me, records, self.leases().durable(), catalog, &beginning)
-            .map_err(|error| WriteError::Storage(format!("failed to rewrite the state: {error}")))
-    }
+/// Returns a voter that would complete a majority if it were upgraded.
+fn incompatible_voter(nodes: &Nodes, voters: &VoterSet) -> Option<NodeId> {
+    let with = |health| voters.members.iter().copied().filter(move |node| nodes.health(*node) == health);
+    let is_majority = with(Health::Alive).count() + with(Health::Incompatible).count() >= voters.majority();
+    with(Health::Incompatible).next().filter(|_| is_majority)
+}
 
-    /// Fails if this node is no manager, or if a majority of the voters answers.
-    pub fn may_recover(&self, answering: &BTreeSet<NodeId>, now: Now) -> Result<(), WriteError> {
-        if !self.roles().is_manager(self.me) {
-            return Err(self.roles().not_manager());
-        }
-        if self.leases().has_quorum(now.time) {
-            let text = "a majority of the managers that vote answers: there is nothing to recover";
-            return Err(WriteError::Precondition(text.to_owned()));
-        }
-        if let Some(node) = self.voter_of_another_version() {
-            let name = self.replica.store().hostname_or_id(node);
-            let text = format!("{name} runs a version that this one cannot talk to, and is not lost: upgrade it");
-            return Err(WriteError::Precondition(text));
-        }
-        let voters = self.leases().voters();
-        let there: Vec<NodeId> =
-            voters.members.iter().copied().filter(|voter| *voter == self.me || answering.contains(voter)).collect();
-        if there.len() >= voters.majority() {
-            let names: Vec<String> =
-                there.into_iter().map(|voter| self.replica.store().hostname_or_id(voter)).collect();
-            return Err(WriteError::Precondition(format!(
-                "there is nothing to recover: {} are there, a majority of the managers that vote; if there is no quorum \
-                 in a minute, 'shoal status' tells why",
-                names.join(", ")
-            )));
-        }
-        Ok(())
-    }
-
-    /// Returns a voter that would complete a majority if it were upgraded.
-    fn voter_of_another_version(&self) -> Option<NodeId> {
-        let voters = self.leases().voters();
-        let with = |health| voters.members.iter().copied().filter(move |node| self.nodes.health(*node) == health);
-        let is_majority = with(Health::Alive).count() + with(Health::Incompatible).count() >= voters.majority();
-        with(Health::Incompatible).next().filter(|_| is_majority)
-    }
+/// Returns the state with which this node continues as the only voter, in a later lineage than the `strays`.
+pub(super) fn begin_lineage(
+    replica: &Replica,
+    leases: &Leases,
+    clocks: &ClockSkew,
+    strays: BTreeSet<u64>,
+    now: Now,
+    random: u64,
+) -> Result<Recovered, WriteError> {
+    let records = replica.store().keys().filter_map(|key| replica.store().record(key));
+    let catalog = replica.report().clone();
+    let start = LineageStart { now: now.wall, latest: clocks.latest(now.wall), random, strays };
+    recover(replica.me(), records, leases.durable(), catalog, &start)
+        .map_err(|error| WriteError::Storage(format!("failed to rewrite the state: {error}")))
 }
 
 /// Turns the state of `me` into the beginning of a new lineage.
@@ -114,27 +120,27 @@ pub fn recover(
     me: NodeId,
     records: impl IntoIterator<Item = Record>,
     leases: &Durable,
-    catalog: Report,
-    beginning: &Beginning,
+    catalog: HistoryReport,
+    start: &LineageStart,
 ) -> Result<Recovered, CodecError> {
     let mut state: BTreeMap<Key, Record> = records.into_iter().map(|record| (record.key, record)).collect();
-    let Report { applied, pending } = catalog;
+    let HistoryReport { applied, pending } = catalog;
     let pending = pending.map(|proposal| proposal.records).unwrap_or_default();
-    let unsure = pending.iter().filter_map(describe).collect();
+    let in_doubt = pending.iter().filter_map(lineage_switch::describe).collect();
     state.extend(pending.into_iter().map(|record| (record.key, record)));
 
-    let last = match state.get(&Key::Lineage).map(Value::open) {
+    let last = match state.get(&Key::Lineage).map(Value::from_record) {
         Some(Ok(Some(Value::Lineage(lineage)))) => Some(lineage),
         _ => None,
     };
-    let Beginning { now, latest, random, ref strays } = *beginning;
+    let LineageStart { now, latest, random, ref strays } = *start;
     let lineage = Lineage::after(last.as_ref(), applied.index, me, (now, latest), random);
-    let lineage = if strays.is_empty() { lineage } else { lineage.against(strays) };
+    let lineage = if strays.is_empty() { lineage } else { lineage.rejecting(strays) };
     // These are the upper bits of `random`; the lower ones are in the lineage.
     let index = applied.index + INDEX_GAP + (random >> 24);
     let mut epochs: BTreeMap<LeaseId, u64> =
         leases.grants.iter().map(|(lease, granted)| (*lease, granted.epoch)).collect();
-    for record in state.values_mut().filter(|record| is_of_lineage(&record.key)) {
+    for record in state.values_mut().filter(|record| has_lineage(&record.key)) {
         let lease = if let Key::Claim(lease) = record.key { Some(lease) } else { lease_of(&record.key) };
         if let Some(lease) = lease {
             let epoch = epochs.entry(lease).or_default();
@@ -142,9 +148,9 @@ pub fn recover(
         }
         record.stamp.lineage = lineage.id;
         // With the new index, the record counts more than any certificate that the lost part of the cluster issued.
-        if let (Key::Node(_), Ok(Some(Value::Node(mut node)))) = (record.key, Value::open(record)) {
+        if let (Key::Node(_), Ok(Some(Value::Node(mut node)))) = (record.key, Value::from_record(record)) {
             node.index = index;
-            record.body = Some(Value::Node(node).seal()?);
+            record.body = Some(Value::Node(node).encode()?);
         }
     }
     let voters = VoterSet::recovered(lineage.id, me);
@@ -153,7 +159,7 @@ pub fn recover(
         (Key::Voters, voters_stamp(&voters), Value::Voters(voters.clone())),
         (Key::Lineage, stamp, Value::Lineage(lineage)),
     ] {
-        state.insert(key, Record { key, stamp, author: me, schema: SCHEMA, body: Some(value.seal()?) });
+        state.insert(key, Record { key, stamp, author: me, schema: SCHEMA, body: Some(value.encode()?) });
     }
     let granted = |epoch| Granted { epoch, holder: Holder::default() };
     let leases = Durable {
@@ -164,11 +170,16 @@ pub fn recover(
         ..Durable::default()
     };
     let applied = Position { stamp: Stamp { seq: 0, ..stamp }, index };
-    Ok(Recovered { records: state.into_values().collect(), leases, catalog: Report { applied, pending: None }, unsure })
+    Ok(Recovered {
+        records: state.into_values().collect(),
+        leases,
+        catalog: HistoryReport { applied, pending: None },
+        in_doubt,
+    })
 }
 
 /// Adds a manager to a state that does not contain it, and lists it as an owner of the managers' key.
-pub fn admitted(
+pub fn with_manager(
     records: Vec<Record>,
     me: NodeId,
     availability: Availability,
@@ -176,9 +187,9 @@ pub fn admitted(
 ) -> Result<Vec<Record>, CodecError> {
     let mut records = records;
     for record in &mut records {
-        if let (Key::Cluster, Ok(Some(Value::Cluster(mut cluster)))) = (record.key, Value::open(record)) {
+        if let (Key::Cluster, Ok(Some(Value::Cluster(mut cluster)))) = (record.key, Value::from_record(record)) {
             cluster.keys.insert(me, Vec::new());
-            record.body = Some(Value::Cluster(cluster).seal()?);
+            record.body = Some(Value::Cluster(cluster).encode()?);
         }
     }
     records.push(super::bootstrap::manager(me, availability, now)?);

@@ -1,4 +1,4 @@
-//! Shared by the tests of this module: the only manager of a new cluster, and its disk.
+//! Test fixtures: the only manager of a new cluster, and a fake disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,13 +8,15 @@ use shoal_protocol::value::{ClusterObject, NodeStatus};
 use shoal_protocol::write::{WriteError, Written};
 use shoal_protocol::{ClusterId, Key, NodeId, Now, Time, WallTime};
 
-use super::{Action, Boot, Control, Event, Faults, PersistBatch, RequestId, bootstrap};
+use super::boot::{Boot, Faults};
+use super::event::{Action, Event, PersistBatch, RequestId};
+use super::{Control, bootstrap};
 
 /// The node whose decisions are tested.
 pub(super) const ME: NodeId = NodeId(1);
 
 /// Returns the only manager of a new cluster, just started.
-pub(super) fn alone(status: NodeStatus) -> Control {
+pub(super) fn single_manager(status: NodeStatus) -> Control {
     Control::new(boot(status), at(0))
 }
 
@@ -30,10 +32,10 @@ pub(super) fn boot(status: NodeStatus) -> Boot {
         records,
         leases: Some(leases),
         catalog: None,
-        left_behind: None,
+        lost_changes: None,
         restarted: false,
         voter_timeout: std::time::Duration::from_secs(30),
-        mesh_limit: crate::wiring::MESH_LIMIT_DEFAULT,
+        mesh_limit: crate::topology::MESH_LIMIT_DEFAULT,
         status,
         serves_host_ports: false,
         addresses: BTreeMap::new(),
@@ -56,7 +58,7 @@ pub(super) struct Disk {
 
 impl Disk {
     pub(super) fn write(&mut self, token: u64, batch: PersistBatch) -> Event {
-        if self.is_full && batch.room.is_lacking(!batch.records.is_empty()) {
+        if self.is_full && batch.space.is_refused_when_full(!batch.records.is_empty()) {
             return Event::PersistFailed { token, error: "full".to_owned() };
         }
         self.keys.extend(batch.records.iter().map(|record| record.key));
@@ -65,7 +67,7 @@ impl Disk {
 }
 
 /// Lets `ms` milliseconds pass. Returns the answers to users, and all other actions except writes to the disk.
-pub(super) fn watch(control: &mut Control, disk: &mut Disk, from: u64, ms: u64) -> (Answers, Vec<Action>) {
+pub(super) fn run_with_actions(control: &mut Control, disk: &mut Disk, from: u64, ms: u64) -> (Answers, Vec<Action>) {
     let mut answers = Vec::new();
     let mut others = Vec::new();
     for time in from..from + ms {
@@ -86,7 +88,7 @@ pub(super) fn watch(control: &mut Control, disk: &mut Disk, from: u64, ms: u64) 
 
 /// Lets `ms` milliseconds pass. Returns the answers to users.
 pub(super) fn run(control: &mut Control, disk: &mut Disk, from: u64, ms: u64) -> Answers {
-    watch(control, disk, from, ms).0
+    run_with_actions(control, disk, from, ms).0
 }
 
 /// Answers to users' writes.

@@ -11,11 +11,11 @@ use shoal_protocol::value::{UpdateState, Value};
 use super::*;
 use crate::scheduler::{Node, Usage};
 
-mod data;
+mod data_policy;
 mod jobs;
 mod locality;
-mod lost;
-mod moves;
+mod node_loss;
+mod replacement;
 mod restarts;
 mod spread;
 mod successors;
@@ -29,7 +29,7 @@ struct World {
     slots: BTreeMap<SlotName, Slot>,
     reports: BTreeMap<(NodeId, TaskId), TaskReport>,
     cluster: Cluster,
-    memory: Memory,
+    memory: Observations,
     progress: Option<Progress>,
     now: Now,
     ids: u128,
@@ -38,17 +38,17 @@ struct World {
     is_slow: bool,
     /// True if the service's tasks keep data on their nodes.
     keeps_data: bool,
-    /// True if all nodes know tasks that are only prepared.
+    /// True if all nodes support the desired state `ready`.
     prepares: bool,
     waits_for_data: bool,
-    sharers: Sharers,
+    sharers: VolumeSharers,
     /// Images that no node can get.
     missing: BTreeSet<&'static str>,
     /// A node that can get no image any more.
     cut_off: Option<NodeId>,
-    /// All that was ever written about the progress of updates.
+    /// Every progress record that was written.
     told: Vec<(UpdateState, String)>,
-    /// Tasks that were ever to run on a node.
+    /// Every task whose desired state was ever `running` on a node.
     told_to_run: BTreeSet<TaskId>,
 }
 
@@ -60,7 +60,7 @@ impl World {
             slots: BTreeMap::new(),
             reports: BTreeMap::new(),
             cluster: Cluster::new((1..=nodes).map(|n| (NodeId(n), node(n))).collect()),
-            memory: Memory::default(),
+            memory: Observations::default(),
             progress: None,
             now: Now { time: Time(1_000), wall: WallTime(1_000_000_000) },
             ids: 0,
@@ -70,7 +70,7 @@ impl World {
             keeps_data: false,
             prepares: true,
             waits_for_data: false,
-            sharers: Sharers::default(),
+            sharers: VolumeSharers::default(),
             missing: BTreeSet::new(),
             cut_off: None,
             told: Vec::new(),
@@ -83,7 +83,7 @@ impl World {
     /// Stores the spec, given as JSON, as the next version of the service.
     fn set(&mut self, spec: &str) {
         let index = self.desired.as_ref().map_or(0, |desired| desired.index.max(desired.update)) + 1;
-        self.desired = Some(Desired::now(&self.object(spec, index), None).unwrap());
+        self.desired = Some(Desired::parse(&self.object(spec, index), None).unwrap());
     }
 
     fn object(&self, spec: &str, index: u64) -> ServiceObject {
@@ -311,7 +311,7 @@ fn replicas_are_spread_and_scaled() {
 }
 
 #[test]
-fn scaling_down_gives_up_what_does_not_run_first() {
+fn scaling_down_removes_slots_that_do_not_run_first() {
     let mut world = World::new(3, &spec(3, "a", ""));
     world.settle();
     world.end(1, TaskState::Failed, "exit 1");
@@ -368,7 +368,7 @@ fn a_global_service_covers_the_nodes() {
 }
 
 #[test]
-fn a_removed_service_goes_and_leaves_nothing() {
+fn a_removed_service_leaves_no_records() {
     let mut world = World::new(3, &spec(3, "a", ""));
     world.settle();
     world.set_failed(3, true);
@@ -438,28 +438,28 @@ fn any_step() -> impl Strategy<Value = Step> {
 proptest! {
     /// A slot whose task waits for a lost node never gets a second task, whatever fails and whichever holder plans.
     #[test]
-    fn waiting_for_lost_nodes_no_slot_runs_twice(steps in proptest::collection::vec(any_step(), 0..60)) {
-        let mut world = World::new(4, &lost::with_label(1, "a", "shoal.on-node-loss", "wait"));
+    fn no_slot_runs_twice_with_the_wait_policy(steps in proptest::collection::vec(any_step(), 0..60)) {
+        let mut world = World::new(4, &node_loss::with_label(1, "a", "shoal.on-node-loss", "wait"));
         for step in steps {
             match step {
                 Step::Fail(node) => world.set_failed(node, true),
                 Step::Return(node) => world.set_failed(node, false),
                 Step::Availability(node, availability) => world.set_availability(node, availability),
-                Step::Scale(count) => world.set(&lost::with_label(count, "a", "shoal.on-node-loss", "wait")),
-                Step::Image(_) => world.set(&lost::with_label(2, "b", "shoal.on-node-loss", "wait")),
+                Step::Scale(count) => world.set(&node_loss::with_label(count, "a", "shoal.on-node-loss", "wait")),
+                Step::Image(_) => world.set(&node_loss::with_label(2, "b", "shoal.on-node-loss", "wait")),
                 Step::StartFirst(_) | Step::End(..) => {}
                 Step::Agents => world.agents(),
                 Step::Pass(millis) => world.pass(Duration::from_millis(millis)),
-                Step::NewHolder => world.memory = Memory::default(),
+                Step::NewHolder => world.memory = Observations::default(),
             }
             world.plan();
-            prop_assert!(moves::at_once(&world) <= 1, "{:?}", world.slots);
+            prop_assert!(replacement::at_once(&world) <= 1, "{:?}", world.slots);
         }
     }
 
     /// With stop-first order, no planned change makes a slot run twice, even if nodes are slow to act.
     #[test]
-    fn stopping_first_no_slot_runs_twice_as_long_as_no_node_fails(
+    fn with_stop_first_no_slot_runs_twice_unless_a_node_fails(
         steps in proptest::collection::vec(any_step(), 0..60),
         prepares: bool,
     ) {
@@ -477,14 +477,14 @@ proptest! {
                 Step::StartFirst(_) | Step::End(..) => {}
                 Step::Agents => world.agents(),
                 Step::Pass(millis) => world.pass(Duration::from_millis(millis)),
-                Step::NewHolder => world.memory = Memory::default(),
+                Step::NewHolder => world.memory = Observations::default(),
             }
             let spec = spec(replicas, image, "");
             if world.desired.as_ref().unwrap().spec != ServiceSpec::read(&spec).unwrap() {
                 world.set(&spec);
             }
             world.plan();
-            prop_assert!(moves::at_once(&world) <= 1, "{:?}", world.slots);
+            prop_assert!(replacement::at_once(&world) <= 1, "{:?}", world.slots);
         }
     }
 
@@ -526,7 +526,7 @@ fn converges(steps: Vec<Step>, global: bool) -> Result<(), TestCaseError> {
             }
             Step::Agents => world.agents(),
             Step::Pass(millis) => world.pass(Duration::from_millis(millis)),
-            Step::NewHolder => world.memory = Memory::default(),
+            Step::NewHolder => world.memory = Observations::default(),
         }
         let spec = text(replicas, image, order);
         if world.desired.as_ref().unwrap().spec != ServiceSpec::read(&spec).unwrap() {
@@ -555,7 +555,7 @@ fn converges(steps: Vec<Step>, global: bool) -> Result<(), TestCaseError> {
 }
 
 #[test]
-fn a_service_that_is_scaled_to_nothing_while_nodes_are_lost_comes_back_whole() {
+fn a_service_scaled_to_zero_during_node_loss_scales_up_again() {
     use Step::{Agents, Fail, Scale, StartFirst};
     let drain = Step::Availability(2, Availability::Drain);
     let steps = vec![Fail(1), Agents, drain, Fail(3), Scale(2), Agents, StartFirst(true), Scale(0), Scale(2)];

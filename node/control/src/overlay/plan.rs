@@ -12,9 +12,9 @@ use shoal_protocol::spec::{ContainerSpec, EndpointMode, NetworkAttachment, Publi
 use shoal_protocol::value::{ServiceObject, SlotTask, Value};
 use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, Record, ServiceId, TaskId, TaskState};
 
-use super::assigned::AssignedAddresses;
+use super::addresses::{AssignedAddresses, node_owns};
 use super::standalone::{self, Standalones};
-use super::{MTU_DEFAULT, Plan, PlannedNetwork, TASKS};
+use super::{MTU_DEFAULT, Plan, PlannedNetwork, TASKS_PREFIX};
 use crate::routes::reachable;
 use crate::store::Store;
 use crate::view::Health;
@@ -22,30 +22,30 @@ use crate::view::Health;
 /// The templates of a node's tasks, or the reason why one cannot be read.
 pub type Templates = BTreeMap<TaskId, Result<Arc<TaskTemplate>, String>>;
 
-/// Returns the plan of a daemon that has just started, until it has [`plan`] of its whole state.
-pub fn first(records: &[Record]) -> Plan {
-    let level = records.iter().find(|record| record.key == Key::LEVEL).map(Value::open);
+/// Returns the plan that a starting daemon uses until it has loaded its state and can call [`plan`].
+pub fn initial(records: &[Record]) -> Plan {
+    let level = records.iter().find(|record| record.key == Key::LEVEL).map(Value::from_record);
     let level = if let Some(Ok(Some(Value::Level(level)))) = level { level } else { Level::FIRST };
-    Plan { goes_back: goes_back(level), ..Plan::default() }
+    Plan { may_downgrade: may_downgrade(level), ..Plan::default() }
 }
 
-fn goes_back(level: Level) -> bool {
+fn may_downgrade(level: Level) -> bool {
     level < Level(3)
 }
 
-/// Returns the network plan of the node `me`. `given` are the addresses of its containers: tasks, which run
+/// Returns the network plan of the node `me`. `assigned` are the addresses of its containers: tasks, which run
 /// `templates`, and standalone ones.
 pub fn plan(
     store: &Store,
     me: NodeId,
-    given: &AssignedAddresses,
+    assigned: &AssignedAddresses,
     templates: &Templates,
     standalones: &Standalones,
     health: impl Fn(NodeId) -> Health,
 ) -> Plan {
-    let mut plan = Plan { goes_back: goes_back(store.level()), ..Plan::default() };
+    let mut plan = Plan { may_downgrade: may_downgrade(store.level()), ..Plan::default() };
     let mut attachable = Vec::new();
-    for id in given.networks() {
+    for id in assigned.networks() {
         let block = store.network(id).and_then(NetworkState::block_in_use);
         let (Some(head), Some(block)) = (store.object(Kind::Network, id), block) else { continue };
         let spec = NetworkRequest::read(&head.spec);
@@ -55,13 +55,13 @@ pub fn plan(
             mtu: spec.as_ref().ok().and_then(NetworkRequest::mtu).unwrap_or(MTU_DEFAULT),
             is_internal: spec.as_ref().is_ok_and(|spec| spec.internal),
             stack: spec.map_or_else(|_| String::new(), |spec| stack(&spec.labels)),
-            here: given.within(id).cloned().unwrap_or_default(),
+            local_containers: assigned.in_network(id).cloned().unwrap_or_default(),
             ..PlannedNetwork::new(head.name.clone(), block.subnet, block.gateway)
         };
         plan.networks.insert(id, network);
         let shares = store.shares(id).into_iter().flat_map(|shares| &shares.nodes);
         let others = shares.filter(|(node, _)| **node != me);
-        plan.away.extend(others.flat_map(|(node, shares)| shares.iter().map(|share| (*share, *node))));
+        plan.remote_shares.extend(others.flat_map(|(node, shares)| shares.iter().map(|share| (*share, *node))));
     }
     if plan.networks.is_empty() {
         return plan;
@@ -80,15 +80,17 @@ pub fn plan(
             standalone::add_names(network, id, &nodes, store);
         }
     }
-    plan.gone = gone(store, &plan, &health);
+    plan.gone = released_addresses(store, &plan, &health);
     plan.servers.extend(standalones.servers());
-    let here: BTreeSet<TaskId> = plan.networks.values().flat_map(|network| network.here.values().copied()).collect();
+    let here: BTreeSet<TaskId> =
+        plan.networks.values().flat_map(|network| network.local_containers.values().copied()).collect();
     for (service, _, task) in store.slots_on(me).filter(|(_, _, task)| here.contains(&task.id)) {
         let stack = store.service_spec(service).map_or_else(String::new, |spec| stack(&spec.labels));
         if !stack.is_empty() {
             plan.stacks.insert(task.id, stack);
         }
-        let mut networks = plan.networks.values().filter(|network| network.here.values().any(|here| *here == task.id));
+        let mut networks =
+            plan.networks.values().filter(|network| network.local_containers.values().any(|here| *here == task.id));
         let servers = templates.get(&task.id).and_then(|template| template.as_ref().ok());
         let servers = servers.map_or(&[][..], |template| &template.container_spec.dns.nameservers);
         if networks.all(|network| network.is_internal) && task.ports.is_empty() {
@@ -101,22 +103,22 @@ pub fn plan(
 }
 
 /// Returns the addresses of containers that have ended or were lost, unless another container has the address now.
-fn gone(store: &Store, plan: &Plan, health: &impl Fn(NodeId) -> Health) -> BTreeSet<Ipv4Addr> {
+fn released_addresses(store: &Store, plan: &Plan, health: &impl Fn(NodeId) -> Health) -> BTreeSet<Ipv4Addr> {
     let mut gone = BTreeSet::new();
-    let mut there = BTreeSet::new();
+    let mut in_use = BTreeSet::new();
     for node in store.listed() {
         let is_lost = health(node).is_gone();
         let standalone = plan.networks.keys().flat_map(|network| standalone::running(store, node, *network));
-        if is_lost { &mut gone } else { &mut there }.extend(standalone.map(|(address, _)| address));
+        if is_lost { &mut gone } else { &mut in_use }.extend(standalone.map(|(address, _)| address));
         for (_, report) in store.reports_of(node).filter(|(_, report)| !report.networks.is_empty()) {
             let of_task = report.networks.iter().filter(|(network, address)| {
-                plan.networks.contains_key(network) && is_own(store, node, **network, **address)
+                plan.networks.contains_key(network) && node_owns(store, node, **network, **address)
             });
             let is_gone = is_lost || report.state.is_terminal();
-            if is_gone { &mut gone } else { &mut there }.extend(of_task.map(|(_, address)| *address));
+            if is_gone { &mut gone } else { &mut in_use }.extend(of_task.map(|(_, address)| *address));
         }
     }
-    &gone - &there
+    &gone - &in_use
 }
 
 fn add_service(
@@ -128,7 +130,7 @@ fn add_service(
     store: &Store,
     health: &impl Fn(NodeId) -> Health,
 ) {
-    let mut good = BTreeSet::new();
+    let mut healthy = BTreeSet::new();
     let mut suspect = BTreeSet::new();
     for (slot, content) in store.slots(service) {
         for task in content.tasks.iter().filter(|task| task.desired == TaskState::Running) {
@@ -139,29 +141,29 @@ fn add_service(
                 network.hosts.entry(host.to_ascii_lowercase()).or_default().insert(address);
             }
             network.tasks.insert(address, name);
-            if is_suspect { &mut suspect } else { &mut good }.insert(address);
+            if is_suspect { &mut suspect } else { &mut healthy }.insert(address);
         }
     }
-    let tasks = if good.is_empty() { suspect } else { good };
+    let tasks = if healthy.is_empty() { suspect } else { healthy };
     let virtual_address = store.shares(id).and_then(|shares| shares.services.get(&service)).copied();
     let virtual_address = virtual_address.filter(|_| spec.endpoint_spec.mode == EndpointMode::Vip);
-    let meant = virtual_address.map_or_else(|| tasks.clone(), |address| BTreeSet::from([address]));
+    let resolved = virtual_address.map_or_else(|| tasks.clone(), |address| BTreeSet::from([address]));
     for name in attachment.aliases.iter().chain([&spec.name]) {
-        add_name(network, name, meant.iter().copied());
-        add_name(network, &format!("{TASKS}{name}"), tasks.iter().copied());
+        add_name(network, name, resolved.iter().copied());
+        add_name(network, &format!("{TASKS_PREFIX}{name}"), tasks.iter().copied());
     }
     if let Some(address) = virtual_address {
         network.services.insert(address, tasks);
     }
 }
 
-/// Returns the stack that has these labels; empty if they are of none.
+/// Returns the name of the stack in these labels; empty if there is none.
 fn stack(labels: &BTreeMap<String, String>) -> String {
     labels.get(LABEL_STACK).cloned().unwrap_or_default()
 }
 
-/// Returns the names that a task's container has for itself: programs tell them to each other. As with Docker, that is
-/// the short ID, and the host name that the service says.
+/// Returns the host names of a task's container, which programs advertise to each other. As with Docker, they are the
+/// short ID and the host name in the spec.
 fn host_names(
     service: ServiceId,
     spec: &ServiceSpec,
@@ -170,7 +172,7 @@ fn host_names(
     store: &Store,
 ) -> impl Iterator<Item = String> {
     let hostname = &spec.task_template.container_spec.hostname;
-    let said = || {
+    let from_spec = || {
         if !hostname.contains("{{") {
             return Some(hostname.clone());
         }
@@ -190,7 +192,7 @@ fn host_names(
         let alone = ContainerSpec { hostname: hostname.clone(), ..ContainerSpec::default() };
         templates::expand(&alone, &context).ok().map(|expanded| expanded.hostname)
     };
-    [Some(task.id.short()), said()].into_iter().flatten().filter(|name| !name.is_empty())
+    [Some(task.id.short()), from_spec()].into_iter().flatten().filter(|name| !name.is_empty())
 }
 
 /// Returns the first 12 digits of the ID that an engine gave a container, as clients show it.
@@ -213,13 +215,7 @@ fn address<'a>(
 ) -> Option<(Ipv4Addr, &'a str, bool)> {
     let (node, report, is_suspect) = reachable(task, store, health)?;
     let address = *report.networks.get(&network)?;
-    is_own(store, node, network, address).then_some((address, &*report.container_id, is_suspect))
-}
-
-/// Returns whether an address in a network is in a node's shares. Other addresses in its reports do not count, so that
-/// no node gets or ends connections that are for another.
-pub(super) fn is_own(store: &Store, node: NodeId, network: ObjectId, address: Ipv4Addr) -> bool {
-    store.shares(network).is_some_and(|shares| shares.is_of(node, address))
+    node_owns(store, node, network, address).then_some((address, &*report.container_id, is_suspect))
 }
 
 /// Returns the networks in which a service has a virtual address: its own, and `ingress` if it publishes ports there.
@@ -232,8 +228,8 @@ pub fn virtual_networks(store: &Store, object: &ServiceObject, spec: &ServiceSpe
     networks.chain(is_published.then(|| store.ingress()).flatten()).collect()
 }
 
-/// Returns the virtual address of a service in each of its networks, as shown to users. Those of networks that it has
-/// left are not its own any more, although nobody else has them yet.
+/// Returns the virtual address of a service in each of its networks, as shown to users. Quarantined addresses in
+/// networks that it has left are not included.
 pub fn virtual_addresses(store: &Store, service: ServiceId) -> BTreeMap<ObjectId, Ipv4Addr> {
     let found = store.service(service).zip(store.service_spec(service));
     let networks = found.map(|(object, spec)| virtual_networks(store, object, spec)).unwrap_or_default();

@@ -11,8 +11,7 @@ use shoal_protocol::address::{NAME_BYTES_MAX, NAMES_MAX, STANDALONE_MAX};
 use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::{Kind, NodeId, ObjectId, TaskId, Time};
 
-use super::assigned::AssignedAddresses;
-use super::plan::is_own;
+use super::addresses::{AssignedAddresses, node_owns};
 use super::{Attachment, PlannedNetwork};
 use crate::store::Store;
 
@@ -23,16 +22,16 @@ pub const RESERVED_FOR: Duration = Duration::from_secs(60);
 /// A standalone container in networks of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Standalone {
-    /// Places of the container in its networks.
-    pub places: BTreeMap<ObjectId, StandalonePlace>,
+    /// Endpoints of the container in its networks.
+    pub endpoints: BTreeMap<ObjectId, StandaloneEndpoint>,
     /// DNS servers for names that no network knows. `None` means those of the machine; with an empty list such names
     /// are not looked up.
     pub servers: Option<Vec<String>>,
 }
 
-/// The place of a standalone container in one network.
+/// The endpoint of a standalone container in one network.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StandalonePlace {
+pub struct StandaloneEndpoint {
     /// IPv4 address of the container, which it keeps as long as it exists.
     pub address: Ipv4Addr,
     /// Names by which other containers find it, its own name first; empty while the container does not run.
@@ -41,31 +40,37 @@ pub struct StandalonePlace {
 
 /// The addresses that are reserved for a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Reserved {
+struct Reservation {
     networks: BTreeSet<ObjectId>,
     until: Time,
-    /// Reserved places, or the reason why the container has to wait for them.
-    places: Result<Vec<Attachment>, String>,
+    /// Reserved attachments, or the reason why the container has to wait for them.
+    attachments: Result<Vec<Attachment>, String>,
 }
 
 /// The standalone containers of a node, including those about to be created. They have IDs like tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Standalones {
     containers: BTreeMap<TaskId, Standalone>,
-    reserved: BTreeMap<TaskId, Reserved>,
+    reserved: BTreeMap<TaskId, Reservation>,
 }
 
 impl Standalones {
     /// Replaces the list of the engine's containers. Addresses that were reserved for one of them now belong to it.
-    pub fn found(&mut self, containers: BTreeMap<TaskId, Standalone>, given: &mut AssignedAddresses) {
-        given.retain(|id| !self.containers.contains_key(&id));
+    pub fn set_containers(&mut self, containers: BTreeMap<TaskId, Standalone>, assigned: &mut AssignedAddresses) {
+        assigned.retain(|id| !self.containers.contains_key(&id));
         for (id, container) in &containers {
-            given.adopt(*id, &container.places.iter().map(|(network, place)| (*network, place.address)).collect());
+            assigned.adopt(
+                *id,
+                &container.endpoints.iter().map(|(network, endpoint)| (*network, endpoint.address)).collect(),
+            );
         }
         self.containers = containers;
-        let is_kept = |id, place: &Attachment| given.is_owner(id, place.network, place.address);
+        let is_kept = |id, attachment: &Attachment| assigned.is_owner(id, attachment.network, attachment.address);
         self.reserved.retain(|id, reserved| {
-            reserved.places.as_ref().map_or(true, |places| places.iter().all(|place| is_kept(*id, place)))
+            reserved
+                .attachments
+                .as_ref()
+                .map_or(true, |attachments| attachments.iter().all(|attachment| is_kept(*id, attachment)))
         });
     }
 
@@ -73,8 +78,8 @@ impl Standalones {
     pub fn reserve(&mut self, id: TaskId, networks: BTreeSet<ObjectId>, now: Time) {
         self.reserved.remove(&id);
         if !networks.is_empty() {
-            let places = Err("waiting for an address".to_owned());
-            self.reserved.insert(id, Reserved { networks, until: now + RESERVED_FOR, places });
+            let attachments = Err("waiting for an address".to_owned());
+            self.reserved.insert(id, Reservation { networks, until: now + RESERVED_FOR, attachments });
         }
     }
 
@@ -85,33 +90,35 @@ impl Standalones {
         self.reserved.len() < count
     }
 
-    /// Calls `choose` to get a place in each reserved network, as long as the node stays within [`STANDALONE_MAX`].
-    pub fn place(&mut self, mut choose: impl FnMut(TaskId, ObjectId) -> Result<Attachment, String>) {
-        let mut count: usize = self.containers.values().map(|container| container.places.len()).sum();
+    /// Calls `choose` to get an attachment in each reserved network, as long as the node stays within
+    /// [`STANDALONE_MAX`].
+    pub fn assign_reserved(&mut self, mut choose: impl FnMut(TaskId, ObjectId) -> Result<Attachment, String>) {
+        let mut count: usize = self.containers.values().map(|container| container.endpoints.len()).sum();
         for (id, reserved) in &mut self.reserved {
             count += reserved.networks.len();
-            if reserved.places.is_ok() {
+            if reserved.attachments.is_ok() {
                 continue;
             }
-            reserved.places = if count > STANDALONE_MAX {
+            reserved.attachments = if count > STANDALONE_MAX {
                 Err(format!(
                     "this node already has {STANDALONE_MAX} standalone containers in networks, and may not have more; remove one of them"
                 ))
             } else {
                 // All networks are tried even after one failed, so that all missing addresses are requested at once.
-                let places: Vec<_> = reserved.networks.iter().map(|network| choose(*id, *network)).collect();
-                places.into_iter().collect()
+                let attachments: Vec<_> = reserved.networks.iter().map(|network| choose(*id, *network)).collect();
+                attachments.into_iter().collect()
             };
         }
     }
 
-    /// Returns the reserved places of a container, or the reason why it has to wait; `None` if it has no reservation.
+    /// Returns the reserved attachments of a container, or the reason why it has to wait; `None` if it has no
+    /// reservation.
     pub fn reserved(&self, id: TaskId) -> Option<&Result<Vec<Attachment>, String>> {
-        self.reserved.get(&id).map(|reserved| &reserved.places)
+        self.reserved.get(&id).map(|reserved| &reserved.attachments)
     }
 
     /// Returns whether an ID belongs to a standalone container.
-    pub fn has(&self, id: TaskId) -> bool {
+    pub fn contains(&self, id: TaskId) -> bool {
         self.containers.contains_key(&id) || self.reserved.contains_key(&id)
     }
 
@@ -122,24 +129,24 @@ impl Standalones {
 
     /// Returns one address of a running container for each network that has any.
     pub fn running(&self) -> impl Iterator<Item = (ObjectId, Ipv4Addr)> {
-        let places = self.containers.values().flat_map(|container| &container.places);
-        let running = places.filter(|(_, place)| !place.names.is_empty());
-        running.map(|(network, place)| (*network, place.address)).collect::<BTreeMap<_, _>>().into_iter()
+        let endpoints = self.containers.values().flat_map(|container| &container.endpoints);
+        let running = endpoints.filter(|(_, endpoint)| !endpoint.names.is_empty());
+        running.map(|(network, endpoint)| (*network, endpoint.address)).collect::<BTreeMap<_, _>>().into_iter()
     }
 
     /// Returns the running containers in a network with their names, limited to what other nodes accept.
-    pub fn within(&self, network: ObjectId) -> BTreeMap<Ipv4Addr, Vec<String>> {
-        let places = self.containers.values().filter_map(|container| container.places.get(&network));
-        let with_names = |place: &StandalonePlace| {
-            let names = place.names.iter().filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
-            (place.address, names.take(NAMES_MAX).cloned().collect::<Vec<_>>())
+    pub fn in_network(&self, network: ObjectId) -> BTreeMap<Ipv4Addr, Vec<String>> {
+        let endpoints = self.containers.values().filter_map(|container| container.endpoints.get(&network));
+        let with_names = |endpoint: &StandaloneEndpoint| {
+            let names = endpoint.names.iter().filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
+            (endpoint.address, names.take(NAMES_MAX).cloned().collect::<Vec<_>>())
         };
-        places.map(with_names).filter(|(_, names)| !names.is_empty()).take(STANDALONE_MAX).collect()
+        endpoints.map(with_names).filter(|(_, names)| !names.is_empty()).take(STANDALONE_MAX).collect()
     }
 }
 
 /// Returns the number of addresses that managers grant a node for standalone containers in a network.
-pub fn room(store: &Store, network: ObjectId) -> usize {
+pub fn address_limit(store: &Store, network: ObjectId) -> usize {
     let spec = store.object(Kind::Network, network).map(|head| NetworkRequest::read(&head.spec));
     if matches!(spec, Some(Ok(spec)) if spec.attachable) { STANDALONE_MAX } else { 0 }
 }
@@ -147,9 +154,9 @@ pub fn room(store: &Store, network: ObjectId) -> usize {
 /// Returns the running standalone containers of a node in a network, with their names. The node's report is trusted
 /// only for addresses in the node's own shares.
 pub fn running(store: &Store, node: NodeId, network: ObjectId) -> impl Iterator<Item = (Ipv4Addr, &[String])> {
-    let said = store.demand(node).and_then(|demand| demand.networks.get(&network));
-    let said = said.into_iter().flat_map(|demand| &demand.standalone).take(STANDALONE_MAX);
-    let own = said.filter(move |(address, _)| is_own(store, node, network, **address));
+    let reported = store.demand(node).and_then(|demand| demand.networks.get(&network));
+    let reported = reported.into_iter().flat_map(|demand| &demand.standalone).take(STANDALONE_MAX);
+    let own = reported.filter(move |(address, _)| node_owns(store, node, network, **address));
     own.map(|(address, names)| (*address, &names[..names.len().min(NAMES_MAX)]))
 }
 
@@ -177,7 +184,7 @@ mod tests {
     use shoal_protocol::{ClusterId, Key, ServiceId, Stamp, TaskState, WallTime};
 
     use super::*;
-    use crate::core::write_rules::{Moment, plan_write};
+    use crate::core::catalog::write_rules::{WriteVersion, plan_write};
     use crate::overlay::plan::plan;
     use crate::overlay::{Lookup, Plan};
     use crate::view::Health;
@@ -216,18 +223,18 @@ mod tests {
             },
             Write::CreateService { id: WEB, spec: service, credentials: None },
         ] {
-            let at = Moment { index: store.last_index() + 1, wall: WallTime(7) };
+            let at = WriteVersion { index: store.last_index() + 1, wall: WallTime(7) };
             for (key, value) in plan_write(&write, &store, |_| false, at).unwrap().changes {
                 put(&mut store, key, &value.unwrap());
             }
         }
-        let said = [
+        let reported = [
             (ME, 4, vec![]),
             (OTHER, 8, vec![(8, vec!["shop", "web"]), (40, vec!["stolen"])]),
             (LOST, 16, vec![(16, vec!["old"])]),
         ];
         let mut shares = Shares { services: BTreeMap::from([(WEB, address(254))]), ..Shares::default() };
-        for (node, first, containers) in said {
+        for (node, first, containers) in reported {
             let spec = r#"{"Role":"worker","Availability":"active"}"#.to_owned();
             let object = NodeObject { index: 1, created: WallTime(1), updated: WallTime(1), spec };
             put(&mut store, Key::Node(node), &Value::Node(object));
@@ -247,14 +254,14 @@ mod tests {
     }
 
     fn planned(store: &Store) -> Plan {
-        let mut given = AssignedAddresses::default();
-        given.adopt(TaskId(70), &BTreeMap::from([(NETWORK, address(4))]));
+        let mut assigned = AssignedAddresses::default();
+        assigned.adopt(TaskId(70), &BTreeMap::from([(NETWORK, address(4))]));
         let health = |node| if node == LOST { Health::Failed } else { Health::Alive };
-        plan(store, ME, &given, &BTreeMap::new(), &Standalones::default(), health)
+        plan(store, ME, &assigned, &BTreeMap::new(), &Standalones::default(), health)
     }
 
     #[test]
-    fn names_that_nodes_report_are_believed_within_limits() {
+    fn reported_names_are_accepted_within_limits() {
         for (name, attachable, want) in [
             ("shop", true, Lookup::Addresses(vec![address(8)])),
             ("shop", false, Lookup::Unknown), // the network is not attachable
@@ -262,11 +269,11 @@ mod tests {
             ("stolen", true, Lookup::Unknown), // the address is not in the node's shares
             ("old", true, Lookup::Unknown),   // its node is lost
         ] {
-            assert_eq!(planned(&store(attachable)).look_up(TaskId(70), name), want, "{name} {attachable}");
+            assert_eq!(planned(&store(attachable)).resolve(TaskId(70), name), want, "{name} {attachable}");
         }
     }
 
-    /// Has the node `OTHER` report tasks at these addresses.
+    /// Makes the node `OTHER` report tasks at these addresses.
     fn report(store: &mut Store, state: TaskState, addresses: &[u8]) {
         for last in addresses {
             let task = TaskId((*last).into());
@@ -292,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_a_task_had_is_not_cut_off_once_a_container_has_it() {
+    fn connections_to_a_reused_address_are_not_reset() {
         let mut store = store(true);
         report(&mut store, TaskState::Shutdown, &[8, 9, 5]);
         let want = BTreeSet::from([address(9), address(16)]);
@@ -300,13 +307,13 @@ mod tests {
     }
 
     #[test]
-    fn a_node_leads_clients_to_its_own_addresses_alone() {
+    fn reported_addresses_outside_a_nodes_shares_are_ignored() {
         let mut store = store(true);
         report(&mut store, TaskState::Running, &[9, 5, 40, 254]);
         let plan = planned(&store);
         assert_eq!(plan.networks[&NETWORK].services[&address(254)], BTreeSet::from([address(9)]));
-        assert_eq!(plan.look_up(TaskId(70), "tasks.web"), Lookup::Addresses(vec![address(9)]));
-        let by_short_id = plan.look_up(TaskId(70), &"09".repeat(6));
+        assert_eq!(plan.resolve(TaskId(70), "tasks.web"), Lookup::Addresses(vec![address(9)]));
+        let by_short_id = plan.resolve(TaskId(70), &"09".repeat(6));
         assert_eq!(by_short_id, Lookup::Addresses(vec![address(9)]), "an engine's container has an ID of its own");
     }
 }

@@ -102,13 +102,13 @@ impl Register {
     }
 
     /// Decodes the value in the register.
-    pub(super) fn open(&self, key: &Key) -> Opened {
+    pub(super) fn open(&self, key: &Key) -> Decoded {
         match &self.newest {
-            None => Opened::Absent,
-            Some(LWWReg { val: Payload { body: None, .. }, .. }) => Opened::Absent,
+            None => Decoded::Absent,
+            Some(LWWReg { val: Payload { body: None, .. }, .. }) => Decoded::Absent,
             Some(LWWReg { val: Payload { schema, body: Some(body) }, .. }) => match Content::read(key, *schema, body) {
-                Ok(content) => Opened::Content(content),
-                Err(error) => Opened::Sealed(error),
+                Ok(content) => Decoded::Content(content),
+                Err(error) => Decoded::Unreadable(error),
             },
         }
     }
@@ -125,12 +125,12 @@ pub(super) enum Removed {
 
 /// The decoded value of a record, kept so that it is decoded only once.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) enum Opened {
+pub(super) enum Decoded {
     /// There is no record, or it is a tombstone.
     #[default]
     Absent,
     /// This version cannot read the record. It still counts in digests and is sent to other nodes.
-    Sealed(ValueError),
+    Unreadable(ValueError),
     /// The value could be read.
     Content(Content),
 }
@@ -154,7 +154,7 @@ pub(super) enum Content {
 impl Content {
     pub(super) fn read(key: &Key, schema: u16, body: &[u8]) -> Result<Self, ValueError> {
         let invalid = |_| ValueError::Invalid("spec is not valid JSON of its type");
-        Ok(match Value::read(key, schema, body)? {
+        Ok(match Value::decode(key, schema, body)? {
             Value::Node(node) => {
                 let spec = NodeSpec::read(&node.spec).map_err(invalid)?;
                 Self::Node(Box::new((node, spec)))
@@ -185,7 +185,7 @@ impl Content {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Entry {
     pub(super) register: Register,
-    pub(super) opened: Opened,
+    pub(super) decoded: Decoded,
     /// The hash that the digests contain for this key; 0 if the key does not count.
     pub(super) digested: u128,
 }

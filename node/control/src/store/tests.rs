@@ -98,7 +98,7 @@ pub(super) fn bytes(store: &Store) -> Vec<Vec<u8>> {
 
 /// Returns the same for the records that count as a part of the replicated state.
 pub(super) fn counted(store: &Store) -> Vec<Vec<u8>> {
-    let keys = store.keys().filter(|key| store.counts(key));
+    let keys = store.keys().filter(|key| store.is_in_digest(key));
     keys.filter_map(|key| store.record(key)).map(|record| codec::encode(&record).unwrap()).collect()
 }
 
@@ -170,7 +170,7 @@ enum Body {
 impl Body {
     fn of(&self, key: &Key) -> (u16, Option<Vec<u8>>) {
         match self {
-            Self::Good(variant) => (SCHEMA, Some(value_for(key, *variant).seal().unwrap())),
+            Self::Good(variant) => (SCHEMA, Some(value_for(key, *variant).encode().unwrap())),
             Self::Removed => (SCHEMA, None),
             Self::Collected if key.is_collectable() => (SCHEMA_COLLECTED, None),
             Self::Collected => (SCHEMA, None),

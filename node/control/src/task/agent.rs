@@ -3,77 +3,15 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::{GenericResources, PortConfig, PublishedPort, TaskTemplate};
-use shoal_protocol::value::{NodeStatus, TaskReport};
-use shoal_protocol::{ClusterId, NodeId, Now, ServiceId, TaskId, TaskState, Time};
+use shoal_protocol::spec::PublishedPort;
+use shoal_protocol::value::TaskReport;
+use shoal_protocol::{Now, ServiceId, TaskId, TaskState, Time};
 
-use super::admission::{self, ADMISSION_WAIT_MAX, Admission, Capacity, Claims, Holding, QUIET_WAIT_MAX};
-use super::life::{self, Call, Container, Goal, Life};
-use super::{DriverCall, DriverReport, Found, FoundState, plan};
-use crate::overlay::Attachment;
-
-/// The identity and the capacity of this node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeIdentity {
-    /// ID of the node.
-    pub id: NodeId,
-    /// Host name of the node.
-    pub hostname: String,
-    /// Operating system, such as `linux`.
-    pub os: String,
-    /// CPU architecture, such as `x86_64`.
-    pub architecture: String,
-    /// ID of the node's cluster.
-    pub cluster: ClusterId,
-    /// Resources that the node offers to tasks.
-    pub capacity: Capacity,
-}
-
-impl NodeIdentity {
-    /// Returns the identity of a node from its status.
-    pub fn new(id: NodeId, cluster: ClusterId, status: &NodeStatus) -> Self {
-        let NodeStatus { hostname, os, architecture, .. } = status.clone();
-        Self { id, hostname, os, architecture, cluster, capacity: Capacity::from_status(status) }
-    }
-}
-
-/// The parts of a service's record that its tasks need. Source: SwarmKit, `Task.ServiceAnnotations`.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ServiceAnnotations {
-    /// Name of the service.
-    pub name: String,
-    /// Labels of the service, which templates may use.
-    pub labels: BTreeMap<String, String>,
-}
-
-/// A task that a slot places on this node.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Wanted {
-    /// ID of the task's service.
-    pub service: ServiceId,
-    /// Slot that the task belongs to.
-    pub slot: SlotName,
-    /// Desired state: ready, running, shutdown or remove.
-    pub desired: TaskState,
-    /// Template that the task runs, or the reason why it cannot be read.
-    pub template: Result<Arc<TaskTemplate>, String>,
-    /// Name and labels of the service, or the reason why they are unknown: the service's record may arrive after the
-    /// slot.
-    pub annotations: Result<ServiceAnnotations, String>,
-    /// Places in networks of the cluster, or the reason why the task has to wait for them.
-    pub attachments: Result<Vec<Attachment>, String>,
-    /// Published ports of the service.
-    pub ports: Vec<PortConfig>,
-    /// Generic resources of this node that the task was given.
-    pub generic: GenericResources,
-    /// True if the slot was written under an older epoch than the highest known one, if this node has not heard a
-    /// manager since it started, or if the task's template has not arrived yet. No task is started because of such a
-    /// slot. Running tasks are kept, and tasks that should end do so, since no later writer takes that back.
-    pub fenced: bool,
-}
+use super::admission::{self, ADMISSION_WAIT_MAX, Admission, Allocation, Capacity, Claims, QUIET_WAIT_MAX};
+use super::lifecycle::{self, Call, Container, Goal, Lifecycle};
+use super::{Assignment, DriverCall, DriverReport, FoundContainer, FoundState, NodeIdentity, plan};
 
 /// An action that the agent requests from the daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,17 +28,17 @@ pub enum AgentAction {
 
 #[derive(Debug)]
 struct Entry {
-    life: Life,
-    wanted: Option<Wanted>,
+    life: Lifecycle,
+    wanted: Option<Assignment>,
     /// Resources that the task takes of the node. Kept when `wanted` is gone, as the container may still exist.
     claims: Claims,
     /// Container that was found at the start, until it is known whether the task is wanted.
-    found: Option<Found>,
+    found: Option<FoundContainer>,
     /// Last published report; `None` if there is none or it was withdrawn.
-    said: Option<TaskReport>,
+    published: Option<TaskReport>,
     waits_since: Option<Time>,
     /// True if an earlier daemon already recorded how the task ended.
-    is_settled: bool,
+    has_final_report: bool,
 }
 
 /// The agent for all tasks of one node. It does nothing until [`Agent::found`] has told which containers exist, and it
@@ -137,33 +75,33 @@ impl Agent {
         }
     }
 
-    /// Takes the final reports that an earlier daemon of this node stored for ended tasks. Their containers do not tell
-    /// when they ended, or why some were never started.
-    pub fn recall(&mut self, ended: BTreeMap<TaskId, TaskReport>) {
+    /// Restores the final reports that this node stored before its restart. The containers alone do not show when the
+    /// tasks ended, or why some were never started.
+    pub fn restore_reports(&mut self, ended: BTreeMap<TaskId, TaskReport>) {
         self.ended = ended;
     }
 
-    fn entry(&self, task: TaskId, mut life: Life) -> Entry {
+    fn entry(&self, task: TaskId, mut life: Lifecycle) -> Entry {
         let ended = self.ended.get(&task).filter(|_| life.container != Container::Running).cloned();
-        let is_settled = ended.is_some();
+        let has_final_report = ended.is_some();
         if let Some(report) = ended {
             life.status = report;
         }
-        Entry { is_settled, ..Entry::new(life) }
+        Entry { has_final_report, ..Entry::new(life) }
     }
 
     /// Replaces the list of wanted tasks. It has to contain every task that any slot places on this node, including
     /// history: a task that is missing is not wanted any more.
-    pub fn set_wanted(&mut self, mut wanted: BTreeMap<TaskId, Wanted>, now: Now) {
+    pub fn set_wanted(&mut self, mut wanted: BTreeMap<TaskId, Assignment>, now: Now) {
         for (task, entry) in &mut self.tasks {
             entry.set_wanted(wanted.remove(task), now);
-            if entry.wanted.is_none() && entry.said.take().is_some() {
+            if entry.wanted.is_none() && entry.published.take().is_some() {
                 self.dirty.remove(task);
                 self.forget.insert(*task);
             }
         }
         for (task, wanted) in wanted {
-            let mut entry = self.entry(task, Life::assigned(wanted.service, wanted.slot, now));
+            let mut entry = self.entry(task, Lifecycle::assigned(wanted.service, wanted.slot, now));
             entry.set_wanted(Some(wanted), now);
             self.tasks.insert(task, entry);
         }
@@ -177,7 +115,7 @@ impl Agent {
 
     /// Takes the containers that the driver listed. The first call, after the start, enables the agent; later calls
     /// only add containers of unknown tasks.
-    pub fn found(&mut self, found: Vec<Found>, now: Now) {
+    pub fn found(&mut self, found: Vec<FoundContainer>, now: Now) {
         for found in found {
             let known = self.tasks.get(&found.task);
             if self.listed && known.is_some() {
@@ -191,7 +129,7 @@ impl Agent {
                 FoundState::Created | FoundState::Exited { .. } => {}
             }
             let task = found.task;
-            let mut entry = self.entry(task, Life::adopted(&found, false, now));
+            let mut entry = self.entry(task, Lifecycle::adopted(&found, false, now));
             entry.found = Some(found);
             entry.set_wanted(wanted, now);
             self.tasks.insert(task, entry);
@@ -222,9 +160,9 @@ impl Agent {
         self.advance_all(now);
     }
 
-    /// Has the reports of all tasks returned again by [`Agent::poll_action`].
+    /// Makes [`Agent::poll_action`] return the reports of all tasks again.
     pub fn report_again(&mut self) {
-        self.tasks.values_mut().for_each(|entry| entry.said = None);
+        self.tasks.values_mut().for_each(|entry| entry.published = None);
         self.dirty.extend(self.tasks.keys());
     }
 
@@ -238,8 +176,8 @@ impl Agent {
         }
         while let Some(task) = self.dirty.pop_first() {
             let Some(entry) = self.tasks.get_mut(&task) else { continue };
-            if entry.wanted.is_some() && entry.said.as_ref() != Some(&entry.life.status) {
-                entry.said = Some(entry.life.status.clone());
+            if entry.wanted.is_some() && entry.published.as_ref() != Some(&entry.life.status) {
+                entry.published = Some(entry.life.status.clone());
                 return Some(AgentAction::Report(task, entry.life.status.clone()));
             }
         }
@@ -252,7 +190,7 @@ impl Agent {
             .values()
             .filter_map(|entry| {
                 let retry = (entry.life.attempts > 0 && entry.life.call.is_none()).then_some(entry.life.retry);
-                let wait = entry.waits_since.map(|since| since + admission::pause(&entry.life.status.error));
+                let wait = entry.waits_since.map(|since| since + admission::next_deadline(&entry.life.status.error));
                 retry.into_iter().chain(wait).min()
             })
             .min()
@@ -301,17 +239,17 @@ impl Agent {
         let Some(entry) = self.tasks.get(&task) else { return };
         let goal = goal(entry.wanted.as_ref(), self.synced);
         if matches!(goal, Goal::Ready | Goal::Run) && entry.life.status.state <= TaskState::Assigned {
-            self.ask_admission(task, now);
+            self.try_admit(task, now);
         }
         let Some(entry) = self.tasks.get_mut(&task) else { return };
-        let (life, call) = life::step(entry.life.clone(), goal, report, now);
+        let (life, call) = lifecycle::step(entry.life.clone(), goal, report, now);
         entry.life = life;
         let call = call.and_then(|call| entry.driver_call(task, call, &self.node, now));
         if entry.life.status.state > TaskState::Assigned || goal == Goal::Keep {
             entry.waits_since = None;
         }
         let is_gone = entry.wanted.is_none() && entry.life.status.state == TaskState::Remove;
-        if entry.wanted.is_some() && entry.said.as_ref() != Some(&entry.life.status) {
+        if entry.wanted.is_some() && entry.published.as_ref() != Some(&entry.life.status) {
             self.forget.remove(&task);
             self.dirty.insert(task);
         }
@@ -326,7 +264,7 @@ impl Agent {
         }
     }
 
-    fn ask_admission(&mut self, task: TaskId, now: Now) {
+    fn try_admit(&mut self, task: TaskId, now: Now) {
         let Some(entry) = self.tasks.get(&task) else { return };
         let wanted = entry.wanted.as_ref();
         let admission = match wanted.map(|wanted| (&wanted.template, &wanted.annotations, &wanted.attachments)) {
@@ -334,11 +272,11 @@ impl Agent {
             Some((Err(error), ..)) => Admission::Reject(error.clone()),
             Some((Ok(_), Err(reason), _) | (Ok(_), Ok(_), Err(reason))) => Admission::Wait(reason.clone()),
             Some((Ok(_), Ok(_), Ok(_))) => {
-                admission::admit(&entry.claims, &self.holdings(task), &self.node.capacity, &self.node.hostname)
+                admission::admit(&entry.claims, &self.allocations(task), &self.node.capacity, &self.node.hostname)
             }
         };
         let Some(entry) = self.tasks.get_mut(&task) else { return };
-        let has_all = |wanted: &Wanted| wanted.annotations.is_ok() && wanted.attachments.is_ok();
+        let has_all = |wanted: &Assignment| wanted.annotations.is_ok() && wanted.attachments.is_ok();
         let has_all = entry.wanted.as_ref().is_some_and(has_all);
         match admission {
             Admission::Admit => {
@@ -369,13 +307,12 @@ impl Agent {
         own.filter(|port| !others().any(|ports| ports.contains(port))).copied().collect()
     }
 
-    /// Returns the resources in use on this node that `asker` cannot have: those of admitted tasks, until their
-    /// containers have ended. A task that is only prepared takes the place of the one that runs in its slot, so the two
-    /// share what both of them claim.
-    fn holdings(&self, asker: TaskId) -> Vec<Holding<'_>> {
+    /// Returns the resources on this node that `requester` cannot have: those of admitted tasks, until their containers
+    /// have ended. A held-back task takes over from the running task of its slot, so what both claim counts once.
+    fn allocations(&self, requester: TaskId) -> Vec<Allocation<'_>> {
         let held: BTreeMap<_, (&TaskId, &Entry)> =
-            self.tasks.iter().filter_map(|(id, entry)| Some((entry.held_slot()?, (id, entry)))).collect();
-        let mut holdings = Vec::new();
+            self.tasks.iter().filter_map(|(id, entry)| Some((entry.held_back_slot()?, (id, entry)))).collect();
+        let mut allocations = Vec::new();
         for (task, entry) in self.tasks.iter().filter(|(_, entry)| entry.is_admitted()) {
             let leaving = match goal(entry.wanted.as_ref(), self.synced) {
                 Goal::Keep | Goal::Ready | Goal::Run => false,
@@ -383,49 +320,49 @@ impl Agent {
             };
             let next = held.get(&(entry.life.status.service, entry.life.status.slot)).filter(|(id, _)| *id != task);
             let claims = match next {
-                Some((id, _)) if **id == asker => continue,
-                Some((_, next)) if next.is_admitted() => Cow::Owned(entry.claims.beyond(&next.claims)),
+                Some((id, _)) if **id == requester => continue,
+                Some((_, next)) if next.is_admitted() => Cow::Owned(entry.claims.difference(&next.claims)),
                 Some(_) | None => Cow::Borrowed(&entry.claims),
             };
-            holdings.push(Holding { task: *task, claims, leaving });
+            allocations.push(Allocation { task: *task, claims, leaving });
         }
-        holdings
+        allocations
     }
 }
 
 impl Entry {
-    fn new(life: Life) -> Self {
+    fn new(life: Lifecycle) -> Self {
         Self {
             life,
             wanted: None,
             claims: Claims::default(),
             found: None,
-            said: None,
+            published: None,
             waits_since: None,
-            is_settled: false,
+            has_final_report: false,
         }
     }
 
-    fn set_wanted(&mut self, wanted: Option<Wanted>, now: Now) {
+    fn set_wanted(&mut self, wanted: Option<Assignment>, now: Now) {
         let before = std::mem::replace(&mut self.wanted, wanted);
         let Some(wanted) = &mut self.wanted else { return };
         // The service may be removed before its task has ended, so name and labels are kept.
         if wanted.annotations.is_err()
-            && let Some(Wanted { annotations: Ok(known), .. }) = before
+            && let Some(Assignment { annotations: Ok(known), .. }) = before
         {
             wanted.annotations = Ok(known);
         }
         if let Ok(template) = &wanted.template {
             self.claims = Claims::new(&template.resources.reservations, &wanted.ports, &wanted.generic);
         }
-        let told_to_end = wanted.desired > TaskState::Running;
+        let should_stop = wanted.desired > TaskState::Running;
         if let Some(found) = self.found.take()
-            && told_to_end
-            && !self.is_settled
+            && should_stop
+            && !self.has_final_report
             && self.life.container == Container::Ended
             && matches!(found.state, FoundState::Exited { .. })
         {
-            self.life = Life::adopted(&found, told_to_end, now);
+            self.life = Lifecycle::adopted(&found, should_stop, now);
         }
     }
 
@@ -434,8 +371,8 @@ impl Entry {
         (TaskState::Accepted..=TaskState::Running).contains(&self.life.status.state)
     }
 
-    /// Returns the slot of a task that is only prepared for now.
-    fn held_slot(&self) -> Option<(ServiceId, SlotName)> {
+    /// Returns the slot of a task that is held back in the state `ready`.
+    fn held_back_slot(&self) -> Option<(ServiceId, SlotName)> {
         let wanted = self.wanted.as_ref().filter(|wanted| wanted.desired == TaskState::Ready)?;
         Some((wanted.service, wanted.slot))
     }
@@ -446,14 +383,15 @@ impl Entry {
             Call::Prepare => {
                 let planned = match self.wanted.as_ref().zip(template) {
                     Some((wanted, template)) => plan::container_plan(task, wanted, template, node),
-                    None => Err("its template cannot be read any more".to_owned()),
+                    None => Err("failed to read the task's template".to_owned()),
                 };
                 match planned {
                     Ok(plan) => {
-                        let places = plan.attachments.iter();
-                        self.life.status.networks = places.map(|place| (place.network, place.address)).collect();
+                        let attachments = plan.attachments.iter();
+                        self.life.status.networks =
+                            attachments.map(|attachment| (attachment.network, attachment.address)).collect();
                         let plan = Box::new(plan);
-                        Some(match self.held_slot() {
+                        Some(match self.held_back_slot() {
                             Some(_) => DriverCall::Check { plan, new_ports: Vec::new() },
                             None => DriverCall::Prepare(plan),
                         })
@@ -469,17 +407,17 @@ impl Entry {
             Call::Stop => {
                 let grace = template.map_or(plan::STOP_GRACE_UNKNOWN, |template| plan::stop_grace(template));
                 let in_network = (!self.life.status.networks.is_empty()).then_some(self.life.status.pid);
-                let farewell = self.wanted.as_ref().map(|wanted| plan::farewell(&wanted.ports, in_network, grace));
-                Some(DriverCall::Stop { task, grace, farewell: farewell.unwrap_or_default() })
+                let pre_stop = self.wanted.as_ref().map(|wanted| plan::pre_stop(&wanted.ports, in_network, grace));
+                Some(DriverCall::Stop { task, grace, pre_stop: pre_stop.unwrap_or_default() })
             }
             Call::Remove => Some(DriverCall::Remove(task)),
-            Call::GiveUp => Some(DriverCall::GiveUp(task)),
+            Call::CancelPull => Some(DriverCall::CancelPull(task)),
         }
     }
 }
 
 /// Returns the goal for a task.
-fn goal(wanted: Option<&Wanted>, synced: bool) -> Goal {
+fn goal(wanted: Option<&Assignment>, synced: bool) -> Goal {
     let Some(wanted) = wanted else {
         return if synced { Goal::Discard } else { Goal::Keep };
     };

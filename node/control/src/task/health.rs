@@ -15,11 +15,11 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const START_INTERVAL: Duration = Duration::from_secs(5);
 const RETRIES: u64 = 3;
 
-/// Shortest time between two checks, whatever an image says: each costs the node some processor time outside of the
-/// container's limits.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// Shortest time between two checks, even if an image asks for less: each check costs CPU outside of the container's
+/// limits.
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// Shell for checks that are a shell command. The one that an image names is for its build. Source: moby, `getShell`.
+/// Shell for `CMD-SHELL` checks. The `SHELL` of an image only applies to its build. Source: moby, `getShell`.
 const SHELL: [&str; 2] = ["/bin/sh", "-c"];
 
 /// Upper bound on the stored output of a check in bytes. Source: moby, `maxOutputLen`.
@@ -99,7 +99,7 @@ impl Checks {
     /// Returns the state of a container that was just started.
     pub fn new(policy: &Policy, started: Time) -> Self {
         let mut checks = Self { status: HealthStatus::Starting, failures: 0, started, due: started };
-        checks.due = started + checks.pause(policy, started);
+        checks.due = started + checks.interval(policy, started);
         checks
     }
 
@@ -119,7 +119,7 @@ impl Checks {
     }
 
     /// Records the result of a check that began at `began`. The caller reports a timeout as a failure.
-    pub fn take_result(&mut self, policy: &Policy, began: Time, succeeded: bool, now: Time) {
+    pub fn record_result(&mut self, policy: &Policy, began: Time, succeeded: bool, now: Time) {
         let forgiven = self.status == HealthStatus::Starting && began.since(self.started) < policy.start_period;
         if succeeded {
             self.failures = 0;
@@ -130,10 +130,10 @@ impl Checks {
                 self.status = HealthStatus::Unhealthy;
             }
         }
-        self.due = now + self.pause(policy, now).max(PAUSE_MIN);
+        self.due = now + self.interval(policy, now).max(INTERVAL_MIN);
     }
 
-    fn pause(&self, policy: &Policy, now: Time) -> Duration {
+    fn interval(&self, policy: &Policy, now: Time) -> Duration {
         let starts = self.status == HealthStatus::Starting && now.since(self.started) < policy.start_period;
         if starts { policy.start_interval } else { policy.interval }
     }
@@ -181,13 +181,13 @@ mod tests {
     }
 
     #[test]
-    fn checks_leave_each_other_a_second() {
+    fn checks_are_at_least_a_second_apart() {
         let check = Healthcheck { start_period: 5_000_000_000, start_interval: 1, ..check(&["CMD", "x"], 0, 0) };
         let policy = Policy::resolve(None, Some(&Healthcheck { interval: 1, ..check })).unwrap();
         let mut checks = Checks::new(&policy, Time(1000));
         assert_eq!(checks.due(), Time(1000), "the first one is due at once");
         for (now, succeeded) in [(1000, false), (2500, true)] {
-            checks.take_result(&policy, Time(now), succeeded, Time(now));
+            checks.record_result(&policy, Time(now), succeeded, Time(now));
             assert_eq!(checks.due(), Time(now + 1000));
         }
     }
@@ -195,7 +195,7 @@ mod tests {
     /// Each step has the start of a check in seconds and whether it succeeds, then the expected status and the time at
     /// which the next check is due. A check takes one second.
     #[test]
-    fn results_make_the_status_and_the_next_check() {
+    fn results_determine_the_status_and_the_next_check() {
         let secs = |secs: u64| Time(secs * 1000);
         let policy = |start_period: u64| Policy {
             command: texts(&["x"]),
@@ -236,7 +236,7 @@ mod tests {
             let mut checks = Checks::new(&policy, secs(100));
             assert_eq!(checks.due(), secs(first), "{name}");
             for (began, succeeded, status, due) in steps {
-                checks.take_result(&policy, secs(began), succeeded, secs(began + 1));
+                checks.record_result(&policy, secs(began), succeeded, secs(began + 1));
                 assert_eq!((checks.status(), checks.due()), (status, secs(due)), "{name}: at {began}");
             }
         }

@@ -1,7 +1,8 @@
-//! The ticks of a view: when the next one is due, and what their lateness says about this node.
+//! The timer of the failure detector: schedules ticks, and infers from their lateness whether this node is overloaded
+//! (local health).
 //!
-//! Waking up is most of what an idle daemon costs, so a node ticks slowly while it is *calm*: nothing has happened for
-//! a while, and its ticks are on time.
+//! Wakeups are the main cost of an idle daemon, so a node ticks slowly while it is *idle*: nothing has happened for a
+//! while, and its ticks are on time.
 
 use std::time::Duration;
 
@@ -9,45 +10,45 @@ use shoal_protocol::Time;
 
 use super::PING_EVERY;
 
-/// Time between two ticks of a node that is not calm. A calm one ticks only as often as it pings.
+/// Tick interval of an active node. An idle one ticks only as often as it pings.
 pub const TICK_EVERY: Duration = Duration::from_millis(100);
 
-/// Time without a stir after which a node is calm.
-const CALM_AFTER: Duration = Duration::from_secs(3);
+/// Time without activity after which a node is idle.
+const IDLE_AFTER: Duration = Duration::from_secs(3);
 
 /// Delay of a tick above which this node stops trusting its own observations.
 const LATE_MAX: Duration = Duration::from_millis(150);
 
-/// Time that is added to the delay to get the time of mistrust, since answers that wait in queues have to be read
-/// first.
-const MISTRUST_EXTRA: Duration = Duration::from_millis(300);
+/// After a late tick, a node distrusts its observations for the delay plus this margin, since queued answers have to be
+/// read first.
+const DISTRUST_MARGIN: Duration = Duration::from_millis(300);
 
-/// Delay of many ticks together above which this node stops trusting its own observations, although no single one was
-/// very late: it is short of processor time, and so may be the others.
-const SHORTAGE: Duration = Duration::from_millis(500);
+/// Accumulated delay of ticks above which this node stops trusting its own observations, although no single tick was
+/// very late. It is short of CPU then, and other nodes may be too.
+const OVERLOAD_LAG: Duration = Duration::from_millis(500);
 
-/// Upper bound on the remembered delay, so that a shortage is forgotten within five seconds.
-const SHORTAGE_MAX: Duration = Duration::from_secs(1);
+/// Upper bound on the accumulated delay, so that an overload is forgotten within five seconds.
+const LAG_MAX: Duration = Duration::from_secs(1);
 
-/// Part of the time for which ticks may be late: the remembered delay shrinks so much more slowly than time passes.
-const SHORTAGE_PART: u32 = 10;
+/// The accumulated delay decays by the elapsed time divided by this number.
+const LAG_DECAY_DIVISOR: u32 = 10;
 
 /// The past ticks and the next one.
 #[derive(Debug)]
 pub(super) struct Ticks {
     last: Time,
     due: Time,
-    calm_from: Time,
-    mistrust_until: Time,
-    /// Delay of the last ticks together, of which a [`SHORTAGE_PART`] of the time since has been taken away.
-    late: Duration,
+    idle_from: Time,
+    distrust_until: Time,
+    /// Accumulated delay of recent ticks; see [`LAG_DECAY_DIVISOR`].
+    lag: Duration,
 }
 
 impl Ticks {
     pub(super) fn new(now: Time) -> Self {
         let due = now + TICK_EVERY;
-        let calm_from = now + CALM_AFTER;
-        Self { last: now, due, calm_from, mistrust_until: Time(0), late: Duration::ZERO }
+        let idle_from = now + IDLE_AFTER;
+        Self { last: now, due, idle_from, distrust_until: Time(0), lag: Duration::ZERO }
     }
 
     /// Returns the time of the last tick.
@@ -62,39 +63,39 @@ impl Ticks {
 
     /// Returns the time from a tick at `now` to the next one.
     pub(super) fn period(&self, now: Time) -> Duration {
-        if now < self.calm_from { TICK_EVERY } else { PING_EVERY }
+        if now < self.idle_from { TICK_EVERY } else { PING_EVERY }
     }
 
-    /// Ends the calm, or puts it off.
-    pub(super) fn stir(&mut self, now: Time) {
-        self.calm_from = now + CALM_AFTER;
+    /// Records activity, which ends or postpones the idle state.
+    pub(super) fn record_activity(&mut self, now: Time) {
+        self.idle_from = now + IDLE_AFTER;
         self.due = self.due.min(now + TICK_EVERY);
     }
 
     /// Notes a tick, and returns by how much it was late.
     pub(super) fn tick(&mut self, now: Time) -> Duration {
         let delay = now.since(self.due);
-        let remembered = self.late.saturating_sub(now.since(self.last) / SHORTAGE_PART);
-        self.late = (remembered + delay.min(LATE_MAX)).min(SHORTAGE_MAX);
+        let remembered = self.lag.saturating_sub(now.since(self.last) / LAG_DECAY_DIVISOR);
+        self.lag = (remembered + delay.min(LATE_MAX)).min(LAG_MAX);
         (self.last, self.due) = (now, now + self.period(now));
         if delay > LATE_MAX {
-            self.mistrust_until = self.mistrust_until.max(now + delay + MISTRUST_EXTRA);
+            self.distrust_until = self.distrust_until.max(now + delay + DISTRUST_MARGIN);
         }
-        // Only frequent ticks show a shortage.
-        if delay > TICK_EVERY / SHORTAGE_PART {
-            self.stir(now);
+        // An overload can only be measured with frequent ticks.
+        if delay > TICK_EVERY / LAG_DECAY_DIVISOR {
+            self.record_activity(now);
         }
         delay
     }
 
     /// Returns whether no tick has been very late for a while, and the next one is not either.
     pub(super) fn are_on_time(&self, now: Time) -> bool {
-        now.since(self.due) <= LATE_MAX && self.mistrust_until <= now
+        now.since(self.due) <= LATE_MAX && self.distrust_until <= now
     }
 
-    /// Returns whether so many ticks were a little late that this node is short of processor time.
-    pub(super) fn show_shortage(&self) -> bool {
-        self.late > SHORTAGE
+    /// Returns whether the accumulated delay shows that this node is short of CPU.
+    pub(super) fn show_overload(&self) -> bool {
+        self.lag > OVERLOAD_LAG
     }
 }
 
@@ -114,14 +115,14 @@ mod tests {
     fn a_node_ticks_slowly_until_something_happens() {
         let mut ticks = Ticks::new(Time(0));
         assert_eq!((run(&mut ticks, 2900), run(&mut ticks, 5000)), (100, 500));
-        ticks.stir(Time(5020));
+        ticks.record_activity(Time(5020));
         assert_eq!(ticks.due(), Time(5120));
         assert_eq!(ticks.tick(Time(5120)), Duration::ZERO, "the shortened wait is no delay");
         assert_eq!((run(&mut ticks, 8000), run(&mut ticks, 9000)), (100, 500));
     }
 
     #[test]
-    fn a_late_tick_ends_the_calm() {
+    fn a_late_tick_ends_the_idle_state() {
         for (late_ms, period_ms, is_on_time) in [(2, 500, true), (40, 100, true), (200, 100, false)] {
             let mut ticks = Ticks::new(Time(0));
             run(&mut ticks, 5000);

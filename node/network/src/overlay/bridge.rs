@@ -1,12 +1,11 @@
 //! The connection between the router and a bridge of Docker Engine.
 //!
-//! Containers on one bridge reach each other without the router. If the client used a virtual address, the reply would
-//! then come from the task's own address, and the client would drop it. And only their own node's router knows where
-//! containers are outside of their networks. So all packets from containers are redirected to it, by its hardware
-//! address.
+//! Containers on one bridge would reach each other without the router. A reply to a client that used a virtual address
+//! would then come from the task's address, and the client would drop it. Also, only the router of a container's own
+//! node knows its egress address. So all packets from containers are redirected to the router's MAC address.
 //!
-//! With IPv6 the kernel answers neighbour requests only for single addresses. So the router has a list of those that
-//! are not on the bridge.
+//! The kernel's NDP proxy works only for single addresses, so the router lists each IPv6 address that is not on the
+//! bridge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -24,36 +23,37 @@ use shoal_protocol::{NodeId, ObjectId};
 use tokio::runtime;
 use tokio::task::JoinHandle;
 
-use super::router::{PORT_PREFIX, Router, blocks, own_address, set_up_link};
-use crate::kernel::{self, delete_link, link_index, namespace_id, nft, other_end_of};
-use crate::rule_changes::RuleChanges;
+use super::nftables;
+use super::router::{PORT_PREFIX, Router, blocks, set_up_link};
+use crate::kernel::{self, delete_link, link_index, namespace_id, nft, veth_peer};
+use crate::netlink_monitor::NetlinkMonitor;
 
-/// The beginning of all names that [`name`] returns.
-pub const NAMES_BEGIN: &str = "shn";
+/// The prefix of all names that [`name`] returns.
+pub const NAME_PREFIX: &str = "shn";
 
 /// Returns the name of the bridge for a network. Nodes that use the same engine share the bridge.
 pub fn name(network: ObjectId, subnet: Subnet) -> String {
-    format!("{NAMES_BEGIN}{}", &kernel::digest(&format!("{network} {subnet}"))[..10])
+    format!("{NAME_PREFIX}{}", &kernel::digest(&format!("{network} {subnet}"))[..10])
 }
 
-/// Returns the interface names of a node's port into a bridge: of the end in the router and of the end on the machine.
-fn port(node: NodeId, bridge: &str) -> (String, String) {
+/// Returns the names of the veth pair between a node's router and a bridge: the router's end, then the host's.
+fn veth_names(node: NodeId, bridge: &str) -> (String, String) {
     let digest = &kernel::digest(&format!("{node} {bridge}"))[..12];
     (format!("{PORT_PREFIX}{digest}"), format!("shu{digest}"))
 }
 
-/// The machine's own network namespace, as used by a thread that is in the router's.
-pub(super) struct Machine {
+/// The host's network namespace, for use from the router thread.
+pub(super) struct HostNamespace {
     namespace: File,
     pub(super) handle: Handle,
     connection: JoinHandle<()>,
     /// Runtime whose threads are in the machine's own network namespace.
     pub(super) runtime: runtime::Handle,
     rules: String,
-    pub(super) changes: RuleChanges,
+    pub(super) changes: NetlinkMonitor,
 }
 
-impl Drop for Machine {
+impl Drop for HostNamespace {
     fn drop(&mut self) {
         self.connection.abort();
     }
@@ -67,33 +67,33 @@ pub(super) struct ContainerPort {
     pub(super) inner: u32,
 }
 
-impl Machine {
+impl HostNamespace {
     /// Opens the machine's network namespace from a thread of `runtime`, since the calling one may be in the router's
     /// already.
     pub(super) async fn new(runtime: runtime::Handle) -> io::Result<Self> {
         let opened = runtime.spawn(async {
             let namespace = File::open("/proc/thread-self/ns/net")?;
             let (connection, handle, _) = rtnetlink::new_connection()?;
-            Ok::<_, io::Error>((namespace, handle, tokio::spawn(connection), RuleChanges::of_packet_rules()))
+            Ok::<_, io::Error>((namespace, handle, tokio::spawn(connection), NetlinkMonitor::nftables()))
         });
         let (namespace, handle, connection, changes) = opened.await.map_err(io::Error::other)??;
         Ok(Self { namespace, handle, connection, runtime, rules: String::new(), changes })
     }
 
     /// Sets the rules for bridges again if another program has removed them.
-    pub(super) async fn keep_rules(&self, node: NodeId) -> io::Result<()> {
+    pub(super) async fn restore_rules(&self, node: NodeId) -> io::Result<()> {
         if self.rules.is_empty() {
             return Ok(());
         }
-        let listed = self.run(super::rules::listing_bridges(node)).await.unwrap_or_default();
+        let listed = self.run_nft(nftables::list_bridge_rules(node)).await.unwrap_or_default();
         if listed.contains("ether daddr set") || !self.rules.contains("ether daddr set") {
             return Ok(());
         }
         tracing::warn!("another program has removed the packet rules for bridges; setting them again");
-        self.run(self.rules.clone()).await.map(drop)
+        self.run_nft(self.rules.clone()).await.map(drop)
     }
 
-    /// Connects the router to a network's bridge, or finishes and repairs the connection that there is.
+    /// Connects the router to a network's bridge, or repairs the existing connection.
     pub(super) async fn connect(
         &self,
         router: &Router,
@@ -105,21 +105,21 @@ impl Machine {
         let controller = controller.ok_or_else(|| {
             io::Error::other(format!("{bridge} is not on this machine: does the engine run elsewhere?"))
         })?;
-        let (inner, outer) = port(node, bridge);
+        let (inner, outer) = veth_names(node, bridge);
         if link_index(router.handle(), &inner).await?.is_none() || link_index(&self.handle, &outer).await?.is_none() {
-            self.add_port(router, node, network.mtu, &inner, &outer).await?;
+            self.add_veth(router, node, network.mtu, &inner, &outer).await?;
         }
         let index = set_up_link(router.handle(), &inner, network.ipv6).await?;
         for block in blocks(network.subnet, network.ipv6) {
-            router.lead(block, index).await?;
+            router.route_to(block, index).await?;
         }
         // An engine that was restarted may have created its bridge again, so the port is attached each time.
         let attached = LinkUnspec::new_with_name(&outer).controller(controller).up().build();
         self.handle.link().set(attached).execute().await.map_err(io::Error::other)
     }
 
-    /// Creates the pair of interfaces between the router and the machine's own network.
-    pub(super) async fn add_port(
+    /// Creates a veth pair between the router and the host.
+    pub(super) async fn add_veth(
         &self,
         router: &Router,
         node: NodeId,
@@ -132,63 +132,68 @@ impl Machine {
         let mtu = u32::from(mtu);
         let peer = LinkUnspec::new_with_name(outer).mtu(mtu).setns_by_fd(self.namespace.as_raw_fd()).build();
         let message = LinkVeth::new(inner, outer).set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
-        let message = message.mtu(mtu).address(own_address(node).to_vec()).build();
+        let message = message.mtu(mtu).address(nftables::router_mac(node).to_vec()).build();
         router.handle().link().add(message).execute().await.map_err(io::Error::other)
     }
 
-    /// Returns a container's port on the bridge of a network; `None` if there is none. Asks nothing that the container
-    /// could answer wrongly.
-    pub(super) async fn port(&self, container: &File, place: &Attachment) -> io::Result<Option<ContainerPort>> {
-        let Some(bridge) = link_index(&self.handle, &name(place.network, place.subnet)).await? else { return Ok(None) };
+    /// Returns a container's port on a network's bridge, if it has one. Uses only data that the container cannot forge.
+    pub(super) async fn container_port(
+        &self,
+        container: &File,
+        attachment: &Attachment,
+    ) -> io::Result<Option<ContainerPort>> {
+        let Some(bridge) = link_index(&self.handle, &name(attachment.network, attachment.subnet)).await? else {
+            return Ok(None);
+        };
         let links: Vec<LinkMessage> =
             self.handle.link().get().execute().try_collect().await.map_err(io::Error::other)?;
-        // Comes after the list, as the kernel gives namespaces their numbers when it lists interfaces that lead there.
+        // This must follow the link dump, during which the kernel assigns namespace IDs.
         let Some(namespace) = namespace_id(&self.handle, container).await? else { return Ok(None) };
         let is_port = |link: &&LinkMessage| {
             link.attributes.contains(&LinkAttribute::Controller(bridge))
                 && link.attributes.contains(&LinkAttribute::LinkNetNsId(namespace))
         };
         let port = links.iter().find(is_port);
-        Ok(port.and_then(|port| Some(ContainerPort { index: port.header.index, inner: other_end_of(port)? })))
+        Ok(port.and_then(|port| Some(ContainerPort { index: port.header.index, inner: veth_peer(port)? })))
     }
 
     /// Moves an interface into the calling thread's namespace, and renames it.
-    pub(super) async fn give(&self, index: u32, name: &str) -> io::Result<()> {
+    pub(super) async fn move_to_router(&self, index: u32, name: &str) -> io::Result<()> {
         let router = File::open("/proc/thread-self/ns/net")?;
         let moved = LinkUnspec::new_with_index(index).name(name.to_owned()).setns_by_fd(router.as_raw_fd()).build();
         self.handle.link().set(moved).execute().await.map_err(io::Error::other)
     }
 
-    /// Redirects packets from this node's containers to their networks to the router, and removes ports into bridges
-    /// that no network needs. If `is_thorough`, ports and rules are also set up again.
+    /// Redirects the packets of this node's containers to the router, and removes unused bridge ports. If `is_resync`,
+    /// all ports and rules are also set up again.
     pub(super) async fn apply(
         &mut self,
         router: &Router,
         node: NodeId,
         plan: &Plan,
-        is_thorough: bool,
+        is_resync: bool,
     ) -> io::Result<()> {
         let networks = || plan.networks.iter().map(|(id, network)| (name(*id, network.subnet), network));
-        for (bridge, network) in networks().filter(|_| is_thorough) {
+        for (bridge, network) in networks().filter(|_| is_resync) {
             if link_index(&self.handle, &bridge).await?.is_some()
                 && let Err(error) = self.connect(router, node, network, &bridge).await
             {
-                tracing::warn!(network = network.name, %error, "failed to set up the connection to a bridge again");
+                tracing::warn!(network = network.name, %error, "failed to repair the connection to a bridge");
             }
         }
         let ports = router.ports().await?;
         if ports.is_empty() && self.rules.is_empty() {
             return Ok(()); // there is no engine, or its containers were never in a network
         }
-        let wanted: BTreeSet<String> = networks().map(|(bridge, _)| port(node, &bridge).0).collect();
+        let wanted: BTreeSet<String> = networks().map(|(bridge, _)| veth_names(node, &bridge).0).collect();
         for port in ports.keys().filter(|port| !wanted.contains(*port)) {
             delete_link(router.handle(), port).await?;
         }
-        set_proxies(router, proxies(node, plan, &ports, &router.connected())).await?;
-        let rules = super::rules::of_bridges(node, plan);
-        if is_thorough || rules != self.rules {
+        set_ndp_proxies(router, ndp_proxies(node, plan, &ports, &router.connected())).await?;
+        let rules = nftables::bridge_rules(node, plan);
+        if is_resync || rules != self.rules {
             self.rules.clear();
-            self.run(rules.clone()).await?;
+            self.run_nft(rules.clone()).await?;
             self.rules = rules;
         }
         Ok(())
@@ -197,23 +202,23 @@ impl Machine {
     /// Removes the rules and the router's interface to the machine, which the kernel would remove only some time after
     /// the router.
     pub(super) async fn close(&self, node: NodeId) -> io::Result<()> {
-        let rules = self.run(super::rules::without_bridges(node)).await;
-        delete_link(&self.handle, &way_out(node)).await.and(rules).map(drop)
+        let rules = self.run_nft(nftables::delete_bridge_rules(node)).await;
+        delete_link(&self.handle, &egress_interface(node)).await.and(rules).map(drop)
     }
 
-    async fn run(&self, rules: String) -> io::Result<String> {
+    async fn run_nft(&self, rules: String) -> io::Result<String> {
         self.runtime.spawn(async move { nft(&rules).await }).await.map_err(io::Error::other)?
     }
 }
 
 /// Returns the name of the machine's interface to a node's router.
-pub(super) fn way_out(node: NodeId) -> String {
+pub(super) fn egress_interface(node: NodeId) -> String {
     format!("shm{}", &kernel::digest(&node.to_string())[..12])
 }
 
 /// Returns the IPv6 addresses for which the router answers, each with the index of the port: virtual addresses, and
 /// those of tasks that are `connected` with the router directly, on other nodes, or gone.
-fn proxies(
+fn ndp_proxies(
     node: NodeId,
     plan: &Plan,
     ports: &BTreeMap<String, u32>,
@@ -222,18 +227,19 @@ fn proxies(
     let mut proxies = BTreeSet::new();
     for (id, network) in &plan.networks {
         let Some(ipv6) = network.ipv6 else { continue };
-        let Some(index) = ports.get(&port(node, &name(*id, network.subnet)).0) else { continue };
-        let here = network.here.keys(); // also those that are not among the tasks yet
+        let Some(index) = ports.get(&veth_names(node, &name(*id, network.subnet)).0) else { continue };
+        let here = network.local_containers.keys(); // also those that are not among the tasks yet
         let addresses = network.services.keys().chain(network.tasks.keys()).chain(here).chain(&plan.gone);
         let is_elsewhere = |address: &&Ipv4Addr| {
-            network.subnet.holds(**address) && (!network.here.contains_key(address) || connected.contains(address))
+            network.subnet.contains(**address)
+                && (!network.local_containers.contains_key(address) || connected.contains(address))
         };
         proxies.extend(addresses.filter(is_elsewhere).map(|address| (*index, ipv6.ipv6_of(*address).into())));
     }
     proxies
 }
 
-async fn set_proxies(router: &Router, mut wanted: BTreeSet<(u32, IpAddr)>) -> io::Result<()> {
+async fn set_ndp_proxies(router: &Router, mut wanted: BTreeSet<(u32, IpAddr)>) -> io::Result<()> {
     if !kernel::has_ipv6() {
         return Ok(());
     }
@@ -263,19 +269,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_router_answers_for_what_is_elsewhere() {
+    fn the_router_proxies_addresses_that_are_not_on_the_bridge() {
         let address = |last| Ipv4Addr::new(10, 0, 1, last);
         let subnet = "10.0.1.0/24".parse().unwrap();
         let network = |ipv6: Option<&str>| PlannedNetwork {
             ipv6: ipv6.map(|subnet| subnet.parse().unwrap()),
-            here: BTreeMap::from([(address(2), TaskId(1))]),
+            local_containers: BTreeMap::from([(address(2), TaskId(1))]),
             services: BTreeMap::from([(address(254), BTreeSet::new())]),
             tasks: BTreeMap::from([(address(9), String::new())]),
             ..PlannedNetwork::new(String::new(), subnet, address(1))
         };
         let node = NodeId(1);
         let id = ObjectId(1);
-        let ports = BTreeMap::from([(port(node, &name(id, subnet)).0, 7)]);
+        let ports = BTreeMap::from([(veth_names(node, &name(id, subnet)).0, 7)]);
         let none = BTreeSet::new();
         let moved = BTreeSet::from([address(2)]);
         let elsewhere = ["fd00:1::a00:107", "fd00:1::a00:109", "fd00:1::a00:1fe"];
@@ -287,8 +293,8 @@ mod tests {
             let networks = BTreeMap::from([(id, network(ipv6))]);
             let plan = Plan { networks, gone: BTreeSet::from([address(7)]), ..Plan::default() };
             let want = want.into_iter().map(|address| (7, address.parse().unwrap())).collect();
-            assert_eq!(proxies(node, &plan, &ports, connected), want, "{ipv6:?}");
-            assert_eq!(proxies(node, &plan, &BTreeMap::new(), connected), BTreeSet::new(), "there is no engine");
+            assert_eq!(ndp_proxies(node, &plan, &ports, connected), want, "{ipv6:?}");
+            assert_eq!(ndp_proxies(node, &plan, &BTreeMap::new(), connected), BTreeSet::new(), "there is no engine");
         }
     }
 }

@@ -8,8 +8,8 @@ use super::*;
 #[tokio::test]
 async fn a_port_accepts_as_many_as_its_service_allows() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
-    let other = free_port().await;
+    let port = reserve_port();
+    let other = reserve_port();
     let config = config(HERE, CONNECTIONS_MAX);
     let counts = config.metrics.all.clone();
     let ingress = Ingress::spawn(config, Arc::<Nodes>::default());
@@ -29,9 +29,9 @@ async fn a_port_accepts_as_many_as_its_service_allows() {
     assert_eq!(third.try_read(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
     assert_eq!(counts.open.get(), 3, "two there and one on the other port");
     drop(first);
-    assert_eq!(timeout(PATIENCE, third.read_u8()).await.unwrap().unwrap(), b'a', "room that became free is used");
+    assert_eq!(timeout(TIMEOUT, third.read_u8()).await.unwrap().unwrap(), b'a', "room that became free is used");
     let mut fourth = TcpStream::connect((LOCALHOST, port)).await.unwrap();
     limited(3);
-    assert_eq!(timeout(PATIENCE, fourth.read_u8()).await.unwrap().unwrap(), b'a', "so is room that was given");
+    assert_eq!(timeout(TIMEOUT, fourth.read_u8()).await.unwrap().unwrap(), b'a', "so is room that was given");
     drop(second);
 }

@@ -26,16 +26,16 @@ use shoal_tests::wait::{parse_duration, wait_until};
 mod archive;
 mod endpoints;
 mod exchange;
-mod known;
 mod mutate;
+mod objects;
 mod report;
 mod request;
 mod service;
 mod wire;
 
+use self::objects::{Objects, Shared};
 use endpoints::ENDPOINTS;
 use exchange::Outcome;
-use known::{Known, Shared};
 use report::Tally;
 use request::Request;
 
@@ -140,7 +140,7 @@ fn attack(lab: &Lab, args: &Args) -> Result<()> {
                 }
                 // A step that fails now is tried again by the next update.
                 let _ = keep_steady(lab, &socket, look);
-                shared.set(Known::ask(&socket));
+                shared.set(Objects::fetch(&socket));
                 std::thread::sleep(LOOK_EVERY);
             }
         });

@@ -18,7 +18,7 @@ use shoal_tests::lab::{Lab, Node, repository};
 use shoal_tests::shoal::{Output, run};
 use shoal_tests::wait::wait_until;
 
-use crate::watch::MARKER;
+use crate::intrusion_checks::MARKER;
 use crate::{START_WAIT, WAIT};
 
 pub const USER: &str = "user";
@@ -92,7 +92,7 @@ impl Registry {
 
     /// Removes all images of a registry that is stopped.
     pub fn forget(&self) -> Result<()> {
-        Ok(shoal_containers::trees::remove_tree(&self.directory.path().join("data"))?)
+        Ok(shoal_images::fs::remove_tree(&self.directory.path().join("data"))?)
     }
 
     /// Has the registry refuse the password from now on.

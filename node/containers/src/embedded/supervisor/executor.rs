@@ -1,8 +1,8 @@
-//! The last steps in a container before its program is executed.
+//! The executor for libcontainer: installs the seccomp filter, drops capabilities and executes the container's program.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -11,12 +11,12 @@ use std::sync::Arc;
 use libcontainer::oci_spec::runtime::{LinuxCapabilities, Spec};
 use libcontainer::workload::{Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError};
 
-use super::enter::{give_up_rights, reset_signals};
-use super::pty::take_terminal;
-use super::seccomp::Filters;
+use super::nsenter::{reset_signals, restrict};
+use super::security::seccomp::Filters;
+use super::stdio::pty::set_up_terminal;
 
-/// The runtime's last steps: gives up rights, and executes the program when the container is started. Errors in that
-/// are written to `report`, which is closed when the program is executed. So an end without any data means success.
+/// Drops privileges, and executes the program when the container is started. A successful exec closes `error_pipe`
+/// without writing to it.
 #[derive(Clone)]
 pub struct FilteringExecutor {
     /// Path of the program inside the container.
@@ -27,16 +27,20 @@ pub struct FilteringExecutor {
     pub env: Vec<String>,
     pub filters: Filters,
     pub capabilities: LinuxCapabilities,
-    /// Receives the error if there is one; close-on-exec.
-    pub report: Arc<File>,
-    /// Receives the controlling end of the terminal, if the program is to have one.
+    /// Receives the errno if the program cannot be executed; close-on-exec.
+    pub error_pipe: Arc<File>,
+    /// Receives the master side of the terminal, if the program is to have one.
     pub terminal: Option<Arc<UnixStream>>,
 }
 
-impl FilteringExecutor {
-    fn fail(&self, message: &str) -> ExecutorError {
-        let _ = (&*self.report).write_all(message.as_bytes());
-        ExecutorError::Other(message.to_owned())
+/// Reads the other end of [`FilteringExecutor::error_pipe`]. Returns when the program runs, or with the error of
+/// execve(2).
+pub fn await_exec(mut error_pipe: impl Read) -> io::Result<()> {
+    let mut errno = [0; size_of::<i32>()];
+    match error_pipe.read_exact(&mut errno) {
+        Ok(()) => Err(io::Error::from_raw_os_error(i32::from_ne_bytes(errno))),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
+        Err(error) => Err(error),
     }
 }
 
@@ -47,18 +51,18 @@ impl Executor for FilteringExecutor {
         command.args(&self.args[1..]).arg0(&self.args[0]).env_clear().envs(pairs);
         reset_signals();
         let error = command.exec();
-        Err(self.fail(&format!("exec {}: {error}", self.program)))
+        let _ = (&*self.error_pipe).write_all(&error.raw_os_error().unwrap_or(libc::EINVAL).to_ne_bytes());
+        Err(ExecutorError::Other(format!("exec {}: {error}", self.program)))
     }
 
-    /// Opens the terminal and gives up rights. This is called after the change of user and before the container
-    /// counts as created.
+    /// Opens the terminal and drops privileges. This is called after the change of user and before the container counts
+    /// as created.
     fn validate(&self, _spec: &Spec) -> Result<(), ExecutorValidationError> {
-        // The runtime gives the link to the kernel's memory another name than runc does. Some kernels have no such
-        // file.
+        // libcontainer calls this link `/dev/kcore`, and runc `/dev/core`. Some kernels have no such file.
         let _ = fs::rename("/dev/kcore", "/dev/core");
         let failed = |what, error| ExecutorValidationError::ArgValidationError(format!("failed to {what}: {error}"));
-        self.terminal.as_deref().map_or(Ok(()), take_terminal).map_err(|error| failed("open a terminal", error))?;
-        give_up_rights(&self.capabilities, &self.filters).map_err(|error| failed("give up rights", error))
+        self.terminal.as_deref().map_or(Ok(()), set_up_terminal).map_err(|error| failed("open a terminal", error))?;
+        restrict(&self.capabilities, &self.filters).map_err(|error| failed("drop privileges", error))
     }
 
     /// Does nothing, because `exec` passes the whole environment.

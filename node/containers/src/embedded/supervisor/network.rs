@@ -3,11 +3,15 @@
 use std::fs;
 
 use rtnetlink::{Handle, LinkUnspec};
-use shoal_network::interfaces::{bring_up_attachment, bring_up_interface, disable_ipv6, lead_out, set_ipv6_of, talk};
+use shoal_network::interfaces::{
+    bring_up_attachment, bring_up_interface, configure_ipv6, disable_ipv6, set_default_route, with_netlink,
+};
 use shoal_protocol::spec::NodeNetwork;
 
-use super::SuperviseError;
+use super::error::SuperviseError;
 use crate::embedded::bundle::Bundle;
+
+pub mod etc_files;
 
 /// The first interface of a container, as Docker names it: in its first network, or on the bridge of its node if it has
 /// none.
@@ -23,8 +27,8 @@ pub fn configure(bundle: &Bundle) -> Result<(), SuperviseError> {
     let interface = if network == NodeNetwork::None { "lo" } else { INTERFACE };
     let failed = |error| SuperviseError::io("failed to set up the network", error);
     disable_ipv6(interface).map_err(failed)?;
-    for (interface, place) in bundle.interfaces() {
-        set_ipv6_of(&interface, &place).map_err(failed)?;
+    for (interface, attachment) in bundle.interfaces() {
+        configure_ipv6(&interface, &attachment).map_err(failed)?;
     }
     // As in Docker, users other than root may listen on low ports and send pings. A kernel without these settings needs
     // no other change.
@@ -33,9 +37,9 @@ pub fn configure(bundle: &Bundle) -> Result<(), SuperviseError> {
     for (name, value) in bundle.plan.spec.sysctls.iter().filter(|(name, _)| is_network(name)) {
         // The names contain no path separators: that was checked with the spec.
         let path = format!("/proc/sys/{}", name.replace('.', "/"));
-        fs::write(path, value).map_err(|error| SuperviseError::Invalid(format!("sysctl {name}={value}: {error}")))?;
+        fs::write(path, value).map_err(|error| SuperviseError::invalid(&format!("sysctl {name}={value}"), &error))?;
     }
-    talk(async |handle| bring_up(&handle, bundle).await).map_err(failed)
+    with_netlink(async |handle| bring_up(&handle, bundle).await).map_err(failed)
 }
 
 /// Returns true if a kernel parameter belongs to the network namespace. The supervisor sets those itself, as it owns
@@ -53,12 +57,12 @@ async fn bring_up(handle: &Handle, bundle: &Bundle) -> Result<(), rtnetlink::Err
     if bundle.is_on_bridge() {
         bring_up_interface(handle, INTERFACE, bundle.address, bundle.prefix).await?;
     }
-    for (interface, place) in bundle.interfaces() {
-        bring_up_attachment(handle, &interface, &place).await?;
+    for (interface, attachment) in bundle.interfaces() {
+        bring_up_attachment(handle, &interface, &attachment).await?;
     }
-    let leading_out = bundle.leading_out().map(|place| place.gateway);
-    match leading_out.or(Some(bundle.gateway).filter(|_| bundle.is_on_bridge())) {
-        Some(gateway) => lead_out(handle, gateway).await,
+    let default_route = bundle.default_route().map(|attachment| attachment.gateway);
+    match default_route.or(Some(bundle.gateway).filter(|_| bundle.is_on_bridge())) {
+        Some(gateway) => set_default_route(handle, gateway).await,
         None => Ok(()),
     }
 }

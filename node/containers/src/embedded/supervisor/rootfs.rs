@@ -1,7 +1,7 @@
 //! The root file system of a container: the layers of its image below a writable one, and lookups in it.
 //!
 //! It is mounted in the supervisor's own mount namespace, so no mount is left when the last process of the container
-//! has ended. Every path is looked up below the container's root, wherever the image's symbolic links point.
+//! has exited. Every path is looked up below the container's root, wherever the image's symbolic links point.
 
 use std::collections::BTreeSet;
 use std::ffi::CString;
@@ -16,15 +16,18 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
-pub use self::places::is_place;
+pub use self::init_layer::is_init_layer_path;
 pub use self::users::User;
-use super::SuperviseError;
-use crate::driver::lookup;
+use super::error::SuperviseError;
+use crate::driver::{ExecFailure, path_lookup};
 
-mod places;
+pub mod access;
+mod copy_up;
+mod init_layer;
+pub(super) mod mounts;
 mod users;
 
-/// Upper bound on the symbolic links on the way to a file. Source: Linux.
+/// Upper bound on the symbolic links in one path lookup. Source: Linux.
 const LINKS_MAX: usize = 40;
 
 /// Upper bound on the part of `/etc/passwd` or `/etc/group` that is read, in bytes. Entries after it are not found.
@@ -36,17 +39,19 @@ pub fn detach_mounts() -> io::Result<()> {
 }
 
 /// Calls `work` on a thread with a mount namespace of its own, which ends with it.
-pub fn in_own_mounts<T: Send>(work: impl FnOnce() -> Result<T, SuperviseError> + Send) -> Result<T, SuperviseError> {
-    let apart = || {
-        let failed = |error| SuperviseError::io("failed to create a namespace for mounts", error);
+pub fn in_mount_namespace<T: Send>(
+    work: impl FnOnce() -> Result<T, SuperviseError> + Send,
+) -> Result<T, SuperviseError> {
+    let unshared = || {
+        let failed = |error| SuperviseError::io("failed to create a mount namespace", error);
         // SAFETY: only mounts are separated; file descriptor tables stay shared.
         unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.map_err(|error| failed(error.into()))?;
         detach_mounts().map_err(failed)?;
         work()
     };
-    let done = thread::scope(|scope| scope.spawn(apart).join());
+    let done = thread::scope(|scope| scope.spawn(unshared).join());
     done.unwrap_or_else(|_| {
-        Err(SuperviseError::Failed("the thread that had the container's files panicked".to_owned()))
+        Err(SuperviseError::Failed("failed to access the container's files: the thread panicked".to_owned()))
     })
 }
 
@@ -71,16 +76,16 @@ pub fn mount_layers(directory: &Path, layers: &[impl AsRef<Path>]) -> io::Result
     let lower_names: Vec<String> = lower.iter().map(name).collect();
     let options = format!("lowerdir={},upperdir={},workdir={}", lower_names.join(":"), name(&upper), name(&work));
     let options = CString::new(options)?;
-    // Programs in a jail write to its own `/dev/null`. Where the control group does not say which devices can be
-    // opened, none can, except those in the container's `/dev`, which is mounted over this.
+    // Programs in a chroot need their own `/dev/null`, so devices are allowed if the cgroup limits them. Otherwise only
+    // those in the container's `/dev` work, which is a separate mount.
     let flags = if super::limits_devices() { MountFlags::empty() } else { MountFlags::NODEV };
     mount("overlay", directory.join("rootfs"), "overlay", flags, options.as_c_str())?;
-    Ok(places::make(Root::open(directory)?.0)?)
+    Ok(init_layer::create(Root::open(directory)?.0)?)
 }
 
-/// Returns the layers from the top down, each once. Builders write equal layers for instructions that change nothing,
-/// and overlayfs refuses a directory that it has already. The highest place is enough: there a layer adds and hides
-/// again all that it does below.
+/// Returns the layers from the top down, without duplicates. Builders write equal layers for instructions that change
+/// nothing, and overlayfs refuses a repeated directory. The topmost copy is enough, because it repeats every change of
+/// the lower ones.
 fn highest_first(layers: &[impl AsRef<Path>]) -> Vec<&Path> {
     let mut seen = BTreeSet::new();
     layers.iter().rev().map(AsRef::as_ref).filter(|layer| seen.insert(*layer)).collect()
@@ -139,7 +144,7 @@ impl Root {
     }
 
     /// Opens a path, and creates what is missing of it: directories, and a file at the end unless `is_directory`. A
-    /// link that leads nowhere is followed, too, and its target created. Returns whether the last part was created.
+    /// dangling link is followed, too, and its target created. Returns whether the last part was created.
     fn open_or_create(&self, path: &str, is_directory: bool) -> rustix::io::Result<(OwnedFd, bool)> {
         let parts = |path: &[u8]| -> Vec<Vec<u8>> {
             path.split(|byte| *byte == b'/')
@@ -148,23 +153,23 @@ impl Root {
                 .map(<[u8]>::to_vec)
                 .collect()
         };
-        let mut trail = vec![self.resolve("/", OFlags::PATH | OFlags::DIRECTORY)?];
-        let mut left = parts(path.as_bytes());
+        let mut ancestors = vec![self.resolve("/", OFlags::PATH | OFlags::DIRECTORY)?];
+        let mut pending = parts(path.as_bytes());
         let mut links = 0;
         let mut is_new = false;
-        while let Some(name) = left.pop() {
+        while let Some(name) = pending.pop() {
             if name == b".." {
-                trail.truncate(trail.len().saturating_sub(1).max(1));
+                ancestors.truncate(ancestors.len().saturating_sub(1).max(1));
                 continue;
             }
-            let parent = &trail[trail.len() - 1];
-            let kind = if is_directory || !left.is_empty() { OFlags::DIRECTORY } else { OFlags::empty() };
+            let parent = &ancestors[ancestors.len() - 1];
+            let kind = if is_directory || !pending.is_empty() { OFlags::DIRECTORY } else { OFlags::empty() };
             is_new = match readlinkat(parent, name.as_slice(), Vec::new()) {
                 Ok(_) if links == LINKS_MAX => return Err(Errno::LOOP),
                 Ok(target) => {
                     links += 1;
-                    left.extend(parts(target.as_bytes()));
-                    trail.truncate(if target.as_bytes().starts_with(b"/") { 1 } else { trail.len() });
+                    pending.extend(parts(target.as_bytes()));
+                    ancestors.truncate(if target.as_bytes().starts_with(b"/") { 1 } else { ancestors.len() });
                     continue;
                 }
                 Err(Errno::NOENT) if kind.is_empty() => {
@@ -180,9 +185,9 @@ impl Root {
                 Err(error) => return Err(error),
             };
             let flags = kind | OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            trail.push(openat(parent, name.as_slice(), flags, Mode::empty())?);
+            ancestors.push(openat(parent, name.as_slice(), flags, Mode::empty())?);
         }
-        let last = trail.pop().expect("the root stays");
+        let last = ancestors.pop().expect("the root stays");
         Ok((last, is_new))
     }
 
@@ -202,8 +207,8 @@ impl Root {
         Ok(MountPoint { handle, mode })
     }
 
-    /// Reads the beginning of a file; empty if there is none. Nothing else is opened: an image may have a device there,
-    /// which this process could open, unlike the container.
+    /// Reads the beginning of a regular file; empty if there is none. An image may have a device at the path, which
+    /// must not be opened with the privileges of this process.
     fn read(&self, path: &str) -> String {
         let mut text = Vec::new();
         let is_file = |handle: &OwnedFd| {
@@ -226,19 +231,22 @@ impl Root {
     /// `PATH` finds it. Scripts see this path, so one that is relative to the working directory stays so.
     pub fn program(&self, name: &str, directory: &str, search: &str) -> Result<String, SuperviseError> {
         let mut found = None;
-        for candidate in lookup::places(name, directory, search) {
+        for candidate in path_lookup::candidates(name, directory, search) {
             let Ok(file) = self.resolve(&candidate, OFlags::PATH) else { continue };
-            let status = fstat(&file).map_err(|error| SuperviseError::io("failed to look at the program", error))?;
+            let status = fstat(&file).map_err(|error| SuperviseError::io("failed to stat the program", error))?;
             let regular = FileType::from_raw_mode(status.st_mode) == FileType::RegularFile;
             if regular && status.st_mode & 0o111 != 0 {
                 return Ok(if name.contains('/') { name.to_owned() } else { candidate });
             }
             found = Some(candidate);
         }
-        Err(SuperviseError::Invalid(match found {
-            Some(path) => format!("exec: \"{path}\": permission denied"),
-            None => lookup::missing_text(name),
-        }))
+        Err(match found {
+            Some(path) => SuperviseError::CannotExecute(
+                ExecFailure::NotExecutable,
+                format!("exec: \"{path}\": permission denied"),
+            ),
+            None => SuperviseError::CannotExecute(ExecFailure::NotFound, path_lookup::not_found_message(name)),
+        })
     }
 }
 
@@ -285,6 +293,8 @@ mod tests {
         assert_eq!(root.program("./run", "/bin", "").unwrap(), "./run");
         assert!(root.program("data", "/", "/bin").unwrap_err().to_string().contains("permission denied"));
         assert!(root.program("sh", "/", "/up/bin:/up/usr/bin").unwrap_err().to_string().contains("not found in $PATH"));
+        let causes = ["data", "sh"].map(|name| root.program(name, "/", "/bin").unwrap_err().exec_failure());
+        assert_eq!(causes, [Some(ExecFailure::NotExecutable), Some(ExecFailure::NotFound)]);
         root.create_dir_all("/up/work/deep").unwrap();
         assert!(rootfs.join("work/deep").is_dir());
     }

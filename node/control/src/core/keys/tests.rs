@@ -6,8 +6,8 @@ use shoal_protocol::value::{NodeStatus, Value};
 use shoal_protocol::{Key, ObjectId, ServiceId, Stamp};
 
 use super::*;
-use crate::core::Event;
-use crate::core::testing::{Disk, ME, alone, at, run, watch};
+use crate::core::testing::{Disk, ME, at, run, run_with_actions, single_manager};
+use crate::core::{Control, Event};
 use crate::store::Store;
 
 const OTHER: NodeId = NodeId(2);
@@ -15,16 +15,16 @@ const SECRET: ObjectId = ObjectId(5);
 
 /// Returns a manager that holds its leases, and its disk.
 fn holder() -> (Control, Disk) {
-    let mut control = alone(NodeStatus::default());
+    let mut control = single_manager(NodeStatus::default());
     let mut disk = Disk::default();
     run(&mut control, &mut disk, 0, 4_000);
     (control, disk)
 }
 
-/// Carries out a write at the given time. Returns all other actions of the next 100 ms.
+/// Executes a write at the given time. Returns all other actions of the next 100 ms.
 fn write(control: &mut Control, disk: &mut Disk, write: Write, ms: u64) -> Vec<Action> {
     control.handle_event(Event::Request { request: ms, write }, at(ms));
-    let (answers, actions) = watch(control, disk, ms, 100);
+    let (answers, actions) = run_with_actions(control, disk, ms, 100);
     assert!(matches!(answers[..], [(_, Ok(_))]), "{answers:?}");
     actions
 }
@@ -40,16 +40,16 @@ fn admit(role: Role) -> Write {
 }
 
 fn next_edition(control: &Control) -> Write {
-    let mut cluster = control.store().cluster().unwrap().next_edition();
+    let mut cluster = control.store().cluster().unwrap().next_key_generation();
     cluster.root_pem = format!("root {}", cluster.key_generation);
     cluster.keys = [(ME, vec![1])].into();
     Write::UpdateCluster { cluster: Box::new(cluster) }
 }
 
 #[test]
-fn a_manager_that_is_none_any_more_has_the_keys_replaced() {
+fn demoting_a_manager_rotates_the_keys() {
     let (mut control, mut disk) = holder();
-    let quiet = |actions: &[Action]| !actions.iter().any(|action| matches!(action, Action::Rotate));
+    let quiet = |actions: &[Action]| !actions.iter().any(|action| matches!(action, Action::RotateKeys));
     let admitted = write(&mut control, &mut disk, admit(Role::Worker), 4_000);
     assert!(quiet(&admitted) && !is_rotation_due(control.store()));
     assert!(!may_have_key(control.store(), OTHER), "it is a worker");
@@ -63,7 +63,7 @@ fn a_manager_that_is_none_any_more_has_the_keys_replaced() {
     let actions = write(&mut control, &mut disk, demotion, 4_400);
     assert!(!quiet(&actions) && is_rotation_due(control.store()));
     assert!(!may_have_key(control.store(), OTHER));
-    let (_, again) = watch(&mut control, &mut disk, 4_600, 1_200);
+    let (_, again) = run_with_actions(&mut control, &mut disk, 4_600, 1_200);
     assert!(!quiet(&again), "it is asked for until it is done");
 
     let rotation = next_edition(&control);
@@ -71,7 +71,10 @@ fn a_manager_that_is_none_any_more_has_the_keys_replaced() {
     assert!(!is_rotation_due(control.store()) && control.roles().is_outdated());
     assert!(control.is_rotation_under_way(), "this node still has its old credential");
     assert_eq!(control.store().cluster().unwrap().former_roots, [""]);
-    control.handle_event(Event::Granted(RoleGrant { role: Role::Manager, index: 1, key_generation: 2 }), at(6_200));
+    control.handle_event(
+        Event::CertificateChanged(RoleGrant { role: Role::Manager, index: 1, key_generation: 2 }),
+        at(6_200),
+    );
     assert!(!control.roles().is_outdated() && !control.is_rotation_under_way());
 }
 
@@ -83,7 +86,7 @@ fn a_manager_that_is_not_connected_is_listed_and_gets_the_key_later() {
     let owners = next_owners(control.store(), |node| (node == ME).then_some(()));
     assert_eq!(owners, [(ME, Some(())), (OTHER, None)].into());
     let next = |keys: &[(NodeId, Vec<u8>)]| {
-        let mut cluster = control.store().cluster().unwrap().next_edition();
+        let mut cluster = control.store().cluster().unwrap().next_key_generation();
         cluster.root_pem = "another root".to_owned();
         cluster.keys = keys.iter().cloned().collect();
         Write::UpdateCluster { cluster: Box::new(cluster) }
@@ -113,7 +116,7 @@ fn keys_that_are_not_replaced_cause_a_warning() {
 }
 
 #[test]
-fn a_removed_manager_and_a_user_have_the_keys_replaced() {
+fn keys_rotate_on_request_and_when_a_manager_is_removed() {
     let (mut control, mut disk) = holder();
     write(&mut control, &mut disk, admit(Role::Manager), 4_000);
     assert!(!is_rotation_due(control.store()));
@@ -195,7 +198,7 @@ fn a_secret_that_cannot_be_opened_holds_up_no_other() {
     let rotation = next_edition(&control);
     let mut actions = write(&mut control, &mut disk, rotation, 4_500);
     // No write answers the requests to encrypt the credentials again.
-    actions.extend(watch(&mut control, &mut disk, 4_600, 3_400).1);
+    actions.extend(run_with_actions(&mut control, &mut disk, 4_600, 3_400).1);
     let asked = actions.iter().filter_map(|action| match action {
         Action::ResealCredentials { service } => Some(service.0),
         _ => None,
@@ -204,7 +207,7 @@ fn a_secret_that_cannot_be_opened_holds_up_no_other() {
 }
 
 #[test]
-fn a_manager_that_is_not_noted_is_noted_by_itself() {
+fn an_unlisted_manager_is_added_to_the_key_owners() {
     let (mut control, mut disk) = holder();
     write(&mut control, &mut disk, admit(Role::Manager), 4_000);
     let mut cluster = control.store().cluster().unwrap().clone();
@@ -252,7 +255,7 @@ fn the_shells_learn_which_certificates_to_trust() {
 }
 
 #[test]
-fn a_root_and_its_edition_change_together() {
+fn a_root_and_its_key_generation_change_together() {
     let (mut control, mut disk) = holder();
     let current = control.store().cluster().unwrap().clone();
     let with = |change: &dyn Fn(&mut ClusterSettings)| {
@@ -281,7 +284,7 @@ fn a_root_and_its_edition_change_together() {
 }
 
 #[test]
-fn managers_and_they_alone_are_to_be_locked_with_the_present_key() {
+fn only_managers_are_locked_with_the_current_key() {
     let (mut control, mut disk) = holder();
     assert_eq!(control.roles().wanted_lock(), None);
     let mut lock = |control: &mut Control, auto_lock, lock, ms| {
@@ -304,7 +307,10 @@ fn managers_and_they_alone_are_to_be_locked_with_the_present_key() {
     let next = next_edition(&control);
     write(&mut control, &mut disk, next, 5_000);
     assert_eq!(control.roles().wanted_lock(), Some(3), "another key_generation changes nothing");
-    control.handle_event(Event::Granted(RoleGrant { role: Role::Worker, index: 9, key_generation: 2 }), at(5_200));
+    control.handle_event(
+        Event::CertificateChanged(RoleGrant { role: Role::Worker, index: 9, key_generation: 2 }),
+        at(5_200),
+    );
     assert_eq!(control.roles().wanted_lock(), None);
 }
 
@@ -314,9 +320,9 @@ fn the_only_manager_with_the_keys_is_not_demoted() {
     write(&mut control, &mut disk, admit(Role::Manager), 4_000);
     control.handle_event(Event::PeerUp { node: OTHER, granted: RoleGrant::first(Role::Manager) }, at(4_200));
     let say = |control: &mut Control, role, seq| {
-        let said = NodeStatus { granted: RoleGrant::first(role), ..NodeStatus::default() };
+        let reported = NodeStatus { granted: RoleGrant::first(role), ..NodeStatus::default() };
         let stamp = Stamp { lineage: 0, epoch: 1, seq };
-        let status = Store::seal(Key::NodeStatus(OTHER), stamp, OTHER, Some(&Value::NodeStatus(said))).unwrap();
+        let status = Store::seal(Key::NodeStatus(OTHER), stamp, OTHER, Some(&Value::NodeStatus(reported))).unwrap();
         control.replica.store_mut().merge(&status);
     };
     assert!(!control.is_key_lost(), "what has said nothing yet may have it");
@@ -337,7 +343,7 @@ fn the_only_manager_with_the_keys_is_not_demoted() {
 
 #[test]
 fn the_unlock_key_is_replaced_when_it_is_wanted() {
-    use Relocking::{Drop, Keep, Replace};
+    use UnlockKeyChange::{Drop, Keep, Replace};
     for (was, is, rotates, want) in [
         (false, false, false, Some(Keep)),
         (false, true, false, Some(Replace)),
@@ -348,6 +354,6 @@ fn the_unlock_key_is_replaced_when_it_is_wanted() {
         (true, false, true, None),
         (false, false, true, None),
     ] {
-        assert_eq!(Relocking::decide(was, is, rotates).ok(), want, "{was} {is} {rotates}");
+        assert_eq!(UnlockKeyChange::decide(was, is, rotates).ok(), want, "{was} {is} {rotates}");
     }
 }

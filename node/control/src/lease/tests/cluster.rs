@@ -9,7 +9,7 @@ use rand::{RngExt, SeedableRng};
 use shoal_protocol::lease::{LeaseId, LeaseMessage, SetVersion, VoterSet};
 use shoal_protocol::{NodeId, Time};
 
-use crate::lease::rank::favourite;
+use crate::lease::rank::preferred_holder;
 use crate::lease::{Action, Durable, Event, Faults, Leases, desired_voters};
 
 /// Simulated milliseconds between two checks of the cluster.
@@ -337,7 +337,7 @@ impl Cluster {
     }
 
     /// Returns whether every lease is held, and every node knows the newest voters, all of which are ready.
-    pub fn is_well(&self) -> bool {
+    pub fn is_converged(&self) -> bool {
         let newest =
             self.nodes.iter().filter_map(|node| node.leases.as_ref()).map(|leases| leases.voters().version).max();
         let is_settled = |node: &Node| {
@@ -429,7 +429,7 @@ pub(super) fn chaos(seed: u64, faults: Faults) -> Result<Counts, Violation> {
     }
     cluster.heal();
     cluster.listed = cluster.nodes.iter().map(|node| node.id).collect();
-    if !cluster.run_until(40_000, Cluster::is_well)? {
+    if !cluster.run_until(40_000, Cluster::is_converged)? {
         return Err(format!("not well again: {}", cluster.describe()));
     }
     Ok(cluster.counts)
@@ -439,7 +439,7 @@ impl Cluster {
     /// Returns whether every shard lease is held by the node that should hold it.
     pub fn is_balanced(&self) -> bool {
         LeaseId::all().filter(|&lease| lease != LeaseId::CATALOG).all(|lease| {
-            let wanted = favourite(lease, self.nodes.iter().map(|node| node.id));
+            let wanted = preferred_holder(lease, self.nodes.iter().map(|node| node.id));
             self.holders(lease).first().map(|(holder, _)| *holder) == wanted
         })
     }

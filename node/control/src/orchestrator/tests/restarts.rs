@@ -11,7 +11,7 @@ fn a_task_that_ended_is_restarted_after_the_delay() {
     assert_eq!(world.wake, Some(world.now.time + Duration::from_secs(5)));
     world.pass(Duration::from_millis(4999));
     assert!(world.plan().is_empty());
-    world.memory = Memory::default();
+    world.memory = Observations::default();
     assert!(world.plan().is_empty(), "a new holder counts from its own observation");
     world.pass(Duration::from_secs(5));
     world.settle();
@@ -57,7 +57,7 @@ fn restarts_obey_the_policy() {
                 world.end(1, *state, "");
                 world.settle_and_wait(2);
                 if forgets {
-                    world.memory = Memory::default();
+                    world.memory = Observations::default();
                 }
             }
             world.settle();
@@ -72,7 +72,7 @@ fn restarts_obey_the_policy() {
 }
 
 #[test]
-fn a_new_version_has_all_its_attempts() {
+fn a_new_version_resets_the_restart_attempts() {
     let policy = r#","RestartPolicy":{"Condition":"any","MaxAttempts":2}"#;
     let mut world = World::new(1, &spec(1, "a", policy));
     for image in ["a", "b"] {
@@ -115,7 +115,7 @@ fn a_rejected_task_is_tried_elsewhere_with_backoff() {
 }
 
 #[test]
-fn other_replicas_learn_from_a_rejection() {
+fn other_replicas_avoid_a_node_that_rejected_a_task() {
     let mut world = World::new(2, &spec(1, "a", ""));
     world.settle();
     world.end(1, TaskState::Rejected, "No such image: a on n1");
@@ -126,7 +126,7 @@ fn other_replicas_learn_from_a_rejection() {
 }
 
 #[test]
-fn as_many_past_tasks_are_remembered_as_users_want() {
+fn task_history_follows_the_configured_limit() {
     for (history, want) in [(0, 1), (1, 1), (3, 3), (TASK_HISTORY_MAX, 12), (u64::MAX, 12)] {
         let mut world = World::new(2, &spec(1, "a", ""));
         world.history = history;

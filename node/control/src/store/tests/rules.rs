@@ -26,7 +26,7 @@ fn malformed_envelopes_are_refused() {
 }
 
 #[test]
-fn workers_are_believed_about_themselves_alone() {
+fn workers_may_send_only_their_own_statuses() {
     let status = |node| Record { key: Key::NodeStatus(NodeId(node)), ..base(Key::Voters, stamp(1, 1), node, None) };
     let task = Record { key: Key::TaskStatus(NodeId(1), TaskId(1)), ..status(1) };
     let service = base(Key::Service(ServiceId(1)), stamp(1, 1), 1, None);
@@ -38,7 +38,7 @@ fn workers_are_believed_about_themselves_alone() {
         ("a manager's service", service, Role::Manager, true),
         ("a status passed on by a manager", status(2), Role::Manager, true),
     ] {
-        assert_eq!(authority(&record, NodeId(1), role).is_ok(), believed, "{name}");
+        assert_eq!(authorize(&record, NodeId(1), role).is_ok(), believed, "{name}");
     }
 }
 

@@ -1,15 +1,18 @@
+use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_protocol::WallTime;
-use shoal_protocol::spec::{ContainerSpec, PublishMode, Reservations, Resources, Transport};
+use shoal_protocol::spec::{
+    ContainerSpec, GenericResources, PortConfig, PublishMode, Reservations, Resources, TaskTemplate, Transport,
+};
+use shoal_protocol::{ClusterId, NodeId, WallTime};
 
 use super::*;
 use crate::task::health::HealthStatus;
-use crate::task::{ContainerPlan, Farewell, Running};
+use crate::task::{ContainerPlan, PreStop, Running, ServiceAnnotations};
 
+mod admission;
 mod random;
 mod restarts;
-mod room;
 
 fn at(secs: u64) -> Now {
     Now { time: Time(secs * 1000), wall: WallTime(secs * 1_000_000_000) }
@@ -50,8 +53,8 @@ fn template(memory_bytes: u64) -> TaskTemplate {
     }
 }
 
-fn wanted(desired: TaskState) -> Wanted {
-    Wanted {
+fn wanted(desired: TaskState) -> Assignment {
+    Assignment {
         service: ServiceId(3),
         slot: SlotName::Replica(2),
         desired,
@@ -64,11 +67,11 @@ fn wanted(desired: TaskState) -> Wanted {
     }
 }
 
-fn heavy(desired: TaskState, memory_bytes: u64) -> Wanted {
-    Wanted { template: Ok(Arc::new(template(memory_bytes))), ..wanted(desired) }
+fn heavy(desired: TaskState, memory_bytes: u64) -> Assignment {
+    Assignment { template: Ok(Arc::new(template(memory_bytes))), ..wanted(desired) }
 }
 
-fn set(agent: &mut Agent, tasks: &[(u128, Wanted)], now: Now) {
+fn set(agent: &mut Agent, tasks: &[(u128, Assignment)], now: Now) {
     agent.set_wanted(tasks.iter().map(|(id, wanted)| (TaskId(*id), wanted.clone())).collect(), now);
 }
 
@@ -83,8 +86,14 @@ fn running(id: u128) -> Running {
     }
 }
 
-fn found(id: u128, state: FoundState) -> Found {
-    Found { task: TaskId(id), service: ServiceId(3), slot: SlotName::Replica(2), state, networks: BTreeMap::new() }
+fn found(id: u128, state: FoundState) -> FoundContainer {
+    FoundContainer {
+        task: TaskId(id),
+        service: ServiceId(3),
+        slot: SlotName::Replica(2),
+        state,
+        networks: BTreeMap::new(),
+    }
 }
 
 fn drain(agent: &mut Agent) -> Vec<AgentAction> {
@@ -114,14 +123,14 @@ fn states(actions: &[AgentAction]) -> Vec<(u128, TaskState)> {
 fn plan_of(call: &DriverCall) -> &ContainerPlan {
     match call {
         DriverCall::Prepare(plan) | DriverCall::Check { plan, .. } => plan,
-        DriverCall::Start(_) | DriverCall::Stop { .. } | DriverCall::Remove(_) | DriverCall::GiveUp(_) => {
+        DriverCall::Start(_) | DriverCall::Stop { .. } | DriverCall::Remove(_) | DriverCall::CancelPull(_) => {
             panic!("{call:?} has no plan")
         }
     }
 }
 
 /// Answers all calls as an engine in which everything works, until there are no more.
-fn oblige(agent: &mut Agent, now: Now) -> Vec<AgentAction> {
+fn answer_all_calls(agent: &mut Agent, now: Now) -> Vec<AgentAction> {
     let mut all = Vec::new();
     while let Some(action) = agent.poll_action() {
         if let AgentAction::Call(task, call) = &action {
@@ -134,7 +143,7 @@ fn oblige(agent: &mut Agent, now: Now) -> Vec<AgentAction> {
                     DriverReport::Stopped
                 }
                 DriverCall::Remove(_) => DriverReport::Removed,
-                DriverCall::GiveUp(_) => continue,
+                DriverCall::CancelPull(_) => continue,
             };
             agent.handle_report(*task, report, now);
         }
@@ -147,30 +156,30 @@ fn oblige(agent: &mut Agent, now: Now) -> Vec<AgentAction> {
 fn a_task_runs_and_is_removed() {
     let mut agent = listed_agent();
     set(&mut agent, &[(1, wanted(TaskState::Running))], at(1));
-    let actions = oblige(&mut agent, at(1));
+    let actions = answer_all_calls(&mut agent, at(1));
     assert_eq!(states(&actions), [(1, TaskState::Preparing), (1, TaskState::Starting), (1, TaskState::Running)]);
 
     set(&mut agent, &[(1, wanted(TaskState::Shutdown))], at(2));
-    let actions = oblige(&mut agent, at(2));
+    let actions = answer_all_calls(&mut agent, at(2));
     assert_eq!(states(&actions), [(1, TaskState::Shutdown)]);
     assert_eq!(
         calls(&actions),
-        [&DriverCall::Stop { task: TaskId(1), grace: Duration::from_secs(10), farewell: Farewell::default() }]
+        [&DriverCall::Stop { task: TaskId(1), grace: Duration::from_secs(10), pre_stop: PreStop::default() }]
     );
 
     set(&mut agent, &[], at(3));
-    let actions = oblige(&mut agent, at(3));
+    let actions = answer_all_calls(&mut agent, at(3));
     assert_eq!(actions, [AgentAction::Forget(TaskId(1)), AgentAction::Call(TaskId(1), DriverCall::Remove(TaskId(1)))]);
     assert!(agent.is_empty());
 }
 
 #[test]
-fn a_task_to_be_removed_says_when_nothing_is_left() {
+fn a_task_reports_when_its_removal_is_complete() {
     let mut agent = listed_agent();
     set(&mut agent, &[(1, wanted(TaskState::Running))], at(1));
-    oblige(&mut agent, at(1));
+    answer_all_calls(&mut agent, at(1));
     set(&mut agent, &[(1, wanted(TaskState::Remove))], at(2));
-    let actions = oblige(&mut agent, at(2));
+    let actions = answer_all_calls(&mut agent, at(2));
     assert_eq!(states(&actions), [(1, TaskState::Shutdown), (1, TaskState::Remove)]);
 }
 
@@ -194,24 +203,27 @@ fn a_published_task_waits_for_its_connections_within_its_grace() {
         let mut template = template(0);
         template.container_spec.stop_grace_period = grace.map(|secs: u64| secs * 1_000_000_000);
         let template = Ok(Arc::new(template));
-        let published = |desired| Wanted { ports: ports.clone(), template: template.clone(), ..wanted(desired) };
+        let published = |desired| Assignment { ports: ports.clone(), template: template.clone(), ..wanted(desired) };
         set(&mut agent, &[(1, published(TaskState::Running))], at(1));
-        oblige(&mut agent, at(1));
+        answer_all_calls(&mut agent, at(1));
         set(&mut agent, &[(1, published(TaskState::Shutdown))], at(2));
-        let actions = oblige(&mut agent, at(2));
-        let [DriverCall::Stop { farewell, .. }] = calls(&actions)[..] else { panic!("{actions:?}") };
-        assert_eq!(farewell.drain, Duration::from_secs(want), "{ports:?}");
+        let actions = answer_all_calls(&mut agent, at(2));
+        let [DriverCall::Stop { pre_stop, .. }] = calls(&actions)[..] else { panic!("{actions:?}") };
+        assert_eq!(pre_stop.drain, Duration::from_secs(want), "{ports:?}");
     }
 }
 
 #[test]
-fn the_plan_says_who_the_task_is() {
+fn the_plan_carries_the_identity_of_the_task() {
     let mut agent = listed_agent();
     let host =
         PortConfig { target_port: 80, published_port: 81, publish_mode: PublishMode::Host, ..Default::default() };
     let ingress = PortConfig { target_port: 80, published_port: 82, ..Default::default() };
-    let global =
-        Wanted { slot: SlotName::Node(NodeId(7)), ports: vec![host.clone(), ingress], ..wanted(TaskState::Running) };
+    let global = Assignment {
+        slot: SlotName::Node(NodeId(7)),
+        ports: vec![host.clone(), ingress],
+        ..wanted(TaskState::Running)
+    };
     set(&mut agent, &[(1, wanted(TaskState::Running)), (2, global)], at(1));
     let actions = drain(&mut agent);
     let plans: Vec<_> = calls(&actions).into_iter().map(plan_of).collect();
@@ -251,7 +263,7 @@ fn templates_are_filled_in_for_the_node_or_reject_the_task() {
         template.container_spec.hostname = hostname.to_owned();
         let labels = labels.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let annotations = Ok(ServiceAnnotations { name: "web".to_owned(), labels });
-        Wanted { template: Ok(Arc::new(template)), annotations, ..wanted(TaskState::Running) }
+        Assignment { template: Ok(Arc::new(template)), annotations, ..wanted(TaskState::Running) }
     };
     let mut agent = listed_agent();
     let good = with_hostname("{{.Node.Hostname}}-{{.Task.Slot}}-{{.Service.Labels.zone}}", &[("zone", "a")]);
@@ -265,7 +277,7 @@ fn templates_are_filled_in_for_the_node_or_reject_the_task() {
 }
 
 #[test]
-fn a_failed_removal_is_due_again() {
+fn a_failed_removal_is_retried() {
     let mut agent = agent();
     agent.found(vec![found(1, FoundState::exited(0))], at(1));
     agent.sync_complete(at(1));
@@ -274,7 +286,7 @@ fn a_failed_removal_is_due_again() {
     assert_eq!(agent.poll_timeout(), Some(at(3).time));
     assert_eq!(drain(&mut agent), []);
     agent.handle_timeout(at(3));
-    assert_eq!(calls(&oblige(&mut agent, at(3))), [&DriverCall::Remove(TaskId(1))]);
+    assert_eq!(calls(&answer_all_calls(&mut agent, at(3))), [&DriverCall::Remove(TaskId(1))]);
     assert!(agent.is_empty());
 }
 
@@ -282,10 +294,10 @@ fn a_failed_removal_is_due_again() {
 fn a_forgotten_task_that_is_wanted_again_is_reported_again() {
     let mut agent = listed_agent();
     set(&mut agent, &[(1, wanted(TaskState::Running))], at(1));
-    oblige(&mut agent, at(1));
+    answer_all_calls(&mut agent, at(1));
     set(&mut agent, &[], at(2));
     set(&mut agent, &[(1, wanted(TaskState::Running))], at(2));
-    let actions = oblige(&mut agent, at(2));
+    let actions = answer_all_calls(&mut agent, at(2));
     assert!(!actions.contains(&AgentAction::Forget(TaskId(1))));
     assert!(!states(&actions).is_empty());
 }

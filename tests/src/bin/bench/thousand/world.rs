@@ -8,16 +8,16 @@ use anyhow::{Context, Result, bail, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal_control::core::{Action, Boot, Control, Event, Faults};
-use shoal_control::wiring::{MESH_LIMIT_DEFAULT, Wiring};
+use shoal_control::topology::{MESH_LIMIT_DEFAULT, Topology};
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::{NodeStatus, Value};
 use shoal_protocol::write::Write;
 use shoal_protocol::{ClusterId, Key, Level, NodeId, Now, Time, WallTime};
-use shoal_sim::founding;
+use shoal_sim::bootstrap;
 
-use super::stand_in::StandIn;
+use super::stub_worker::StubWorker;
 
 pub(super) const MANAGERS: usize = 3;
 
@@ -27,9 +27,9 @@ pub(super) const WORKER: usize = MANAGERS;
 /// Longest simulated time that anything may take.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-enum Mind {
+enum NodeModel {
     Real(Box<Control>),
-    StandIn(Box<StandIn>),
+    StandIn(Box<StubWorker>),
 }
 
 /// What a real node has done so far.
@@ -43,7 +43,7 @@ pub(super) struct Meter {
 
 struct Machine {
     id: NodeId,
-    mind: Mind,
+    model: NodeModel,
     wake_at: Time,
     is_cut: bool,
     is_dead: bool,
@@ -61,7 +61,7 @@ pub(super) struct World {
 
 fn status(at: usize) -> NodeStatus {
     let hostname = format!("n{at}");
-    let version = format!("{}.0", Level::OWN);
+    let version = format!("{}.0", Level::CURRENT);
     let os = "linux".to_owned();
     let architecture = "x86_64".to_owned();
     NodeStatus { hostname, version, os, architecture, ..NodeStatus::default() }
@@ -81,15 +81,21 @@ impl World {
         let mut random = StdRng::seed_from_u64(7);
         let now = moment(Time(1_000));
         let ids: Vec<NodeId> = (0..size).map(|_| NodeId(random.random())).collect();
-        let (records, leases) = founding::records(ids[0], ids[WORKER..].iter().copied(), now.wall);
+        let (records, leases) = bootstrap::records(ids[0], ids[WORKER..].iter().copied(), now.wall);
         let managers = &ids[..MANAGERS];
-        let wiring =
-            Wiring::new(ids.iter().copied().collect(), MESH_LIMIT_DEFAULT, |id| managers.contains(&id), |_| false);
-        let mind = |at: usize| {
+        let topology =
+            Topology::new(ids.iter().copied().collect(), MESH_LIMIT_DEFAULT, |id| managers.contains(&id), |_| false);
+        let model = |at: usize| {
             if at > WORKER {
                 let turn = managers.iter().copied().cycle().skip(at % MANAGERS).take(MANAGERS).collect();
-                let listeners = ids[..=WORKER].iter().copied().filter(|id| wiring.are_near(*id, ids[at])).collect();
-                return Mind::StandIn(Box::new(StandIn::new(ids[at], wiring.clone(), turn, listeners, now.time)));
+                let listeners = ids[..=WORKER].iter().copied().filter(|id| topology.are_linked(*id, ids[at])).collect();
+                return NodeModel::StandIn(Box::new(StubWorker::new(
+                    ids[at],
+                    topology.clone(),
+                    turn,
+                    listeners,
+                    now.time,
+                )));
             }
             let boot = Boot {
                 me: ids[at],
@@ -99,7 +105,7 @@ impl World {
                 records: records.clone(),
                 leases: (at == 0).then(|| leases.clone()),
                 catalog: None,
-                left_behind: None,
+                lost_changes: None,
                 restarted: false,
                 voter_timeout: Duration::from_secs(30),
                 mesh_limit: MESH_LIMIT_DEFAULT,
@@ -109,11 +115,11 @@ impl World {
                 seed: at as u64,
                 faults: Faults::default(),
             };
-            Mind::Real(Box::new(Control::new(boot, now)))
+            NodeModel::Real(Box::new(Control::new(boot, now)))
         };
         let machine = |(at, id): (usize, &NodeId)| Machine {
             id: *id,
-            mind: mind(at),
+            model: model(at),
             wake_at: Time(0),
             is_cut: false,
             is_dead: false,
@@ -123,8 +129,8 @@ impl World {
         let places = ids.iter().copied().zip(0..).collect();
         let mut world = Self { now: now.time, machines, places, queue: BTreeMap::new(), serial: 0, unanswered: 0 };
         for at in 0..size {
-            world.push(0, at, Event::Found(Vec::new()));
-            for other in (0..size).filter(|other| *other != at && wiring.are_near(ids[at], ids[*other])) {
+            world.push(0, at, Event::ContainersFound(Vec::new()));
+            for other in (0..size).filter(|other| *other != at && topology.are_linked(ids[at], ids[*other])) {
                 world.push(1, at, Event::PeerUp { node: ids[other], granted: granted(other) });
             }
         }
@@ -157,9 +163,9 @@ impl World {
 
     /// Returns the decisions of a real node.
     pub(super) fn control(&self, at: usize) -> &Control {
-        match &self.machines[at].mind {
-            Mind::Real(control) => control,
-            Mind::StandIn(_) => unreachable!("the first nodes are real"),
+        match &self.machines[at].model {
+            NodeModel::Real(control) => control,
+            NodeModel::StandIn(_) => unreachable!("the first nodes are real"),
         }
     }
 
@@ -185,8 +191,8 @@ impl World {
     }
 
     /// Has a stand-in do something.
-    pub(super) fn with_stand_in<T>(&mut self, at: usize, act: impl FnOnce(&mut StandIn) -> Result<T>) -> Result<T> {
-        let Mind::StandIn(stand_in) = &mut self.machines[at].mind else { bail!("node {at} is real") };
+    pub(super) fn with_stand_in<T>(&mut self, at: usize, act: impl FnOnce(&mut StubWorker) -> Result<T>) -> Result<T> {
+        let NodeModel::StandIn(stand_in) = &mut self.machines[at].model else { bail!("node {at} is real") };
         let result = act(stand_in)?;
         let actions = std::mem::take(&mut stand_in.actions);
         actions.into_iter().try_for_each(|action| self.perform(at, action))?;
@@ -236,17 +242,17 @@ impl World {
         if machine.is_dead || event == Event::Tick && machine.wake_at != now.time {
             return Ok(());
         }
-        let (actions, due): (Vec<Action>, _) = match &mut machine.mind {
-            Mind::Real(control) => {
+        let (actions, due): (Vec<Action>, _) = match &mut machine.model {
+            NodeModel::Real(control) => {
                 let began = Instant::now();
                 control.handle_event(event, now);
                 let actions = std::iter::from_fn(|| control.poll_action()).collect();
-                control.take_news();
+                control.take_telemetry();
                 let due = control.poll_timeout();
                 machine.meter.busy += began.elapsed();
                 (actions, due)
             }
-            Mind::StandIn(stand_in) => {
+            NodeModel::StandIn(stand_in) => {
                 stand_in.handle(event, digest, now);
                 (std::mem::take(&mut stand_in.actions), stand_in.poll_timeout())
             }
@@ -262,7 +268,7 @@ impl World {
     fn perform(&mut self, at: usize, action: Action) -> Result<()> {
         match action {
             Action::Send { to, message, .. } => self.send(at, &[to], &message)?,
-            Action::Spread { to, message } => self.send(at, &to, &message)?,
+            Action::Broadcast { to, message } => self.send(at, &to, &message)?,
             Action::Persist { token, .. } => self.push(1, at, Event::Persisted { token }),
             Action::Reply { result, .. } => self.unanswered -= result.map(|_| 1)?,
             Action::Probe { node, request, .. } => {
@@ -288,7 +294,7 @@ impl World {
                 continue;
             }
             if receiver <= WORKER && !is_routine {
-                self.machines[receiver].meter.news_bytes += message.encode(Level::OWN)?.len() as u64;
+                self.machines[receiver].meter.news_bytes += message.encode(Level::CURRENT)?.len() as u64;
             }
             self.push(1, receiver, Event::Message { from: self.id(at), message: message.clone() });
         }
@@ -302,7 +308,7 @@ impl World {
     fn hand_out(&mut self, records: &[shoal_protocol::record::Record]) -> Result<()> {
         for record in records {
             let Key::Slot(service, name) = record.key else { continue };
-            let Some(Value::Slot(slot)) = Value::open(record)? else { continue };
+            let Some(Value::Slot(slot)) = Value::from_record(record)? else { continue };
             for task in &slot.tasks {
                 let (Some(node), now) = (task.node, moment(self.now)) else { continue };
                 self.with_stand_in(self.places[&node], |stand_in| stand_in.run(service, name, task, now))?;

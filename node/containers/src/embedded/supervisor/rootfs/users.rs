@@ -1,9 +1,9 @@
-//! Finds the user and the groups of a program in the container's own databases, as Docker does.
+//! Resolves a user and its groups in the container's `/etc/passwd` and `/etc/group`, as Docker does.
 //!
 //! Images have databases of all kinds: lines with few fields, blanks or comments, or none at all. Missing fields are
 //! empty or 0 then. Sources: passwd(5), group(5); moby, `sys/user`.
 
-use crate::embedded::supervisor::SuperviseError;
+use crate::embedded::supervisor::error::SuperviseError;
 
 /// Upper bound on an identifier. Source: moby, `sys/user`.
 const ID_MAX: u32 = i32::MAX as u32;
@@ -36,7 +36,7 @@ struct Group<'a> {
 
 /// Resolves `user`, `uid`, `user:group` or `uid:gid`; empty means root. Adds the supplementary groups, given by name or
 /// number.
-pub fn find(wanted: &str, further: &[String], passwd: &str, group: &str) -> Result<User, SuperviseError> {
+pub fn find(wanted: &str, supplementary: &[String], passwd: &str, group: &str) -> Result<User, SuperviseError> {
     let mut parts = wanted.split(':');
     let wanted_user = parts.next().unwrap_or_default();
     let wanted_group = parts.next().unwrap_or_default();
@@ -60,18 +60,18 @@ pub fn find(wanted: &str, further: &[String], passwd: &str, group: &str) -> Resu
         let is_member = |group: &Group| group.members.split(',').any(|member| member == name);
         groups.extend(self::groups(group).filter(is_member).map(|group| group.gid));
     }
-    for name in further {
+    for name in supplementary {
         groups.push(find_group(name, group)?);
     }
-    // The primary group is among them, or a program could leave it and pass rules that refuse it. Source:
-    // CVE-2022-36109.
+    // The primary group is a supplementary one too. Otherwise a set-group-ID program could drop it, and bypass
+    // permissions that deny this group. Source: CVE-2022-36109.
     let mut all = vec![gid];
     for gid in groups {
         if !all.contains(&gid) {
             all.push(gid);
         }
     }
-    // The image's own databases may have any number, and the kernel takes the greatest one for "as it is": root.
+    // The image's files may have any ID. The kernel reads `u32::MAX` as "unchanged", which would mean root.
     if let Some(id) = all.iter().chain([&uid]).find(|id| **id > ID_MAX) {
         return Err(out_of_range(&id.to_string()));
     }
@@ -167,7 +167,7 @@ mod tests {
             assert_eq!(find(wanted, &[], passwd, group).ok(), want, "{wanted:?}");
         }
         assert_eq!(find("", &[], "", "").unwrap(), user(0, 0, &[0], "/"));
-        let further = ["www", "70", "logs"].map(str::to_owned);
-        assert_eq!(find("web", &further, passwd, group).unwrap().groups, [34, 50, 60, 70]);
+        let supplementary = ["www", "70", "logs"].map(str::to_owned);
+        assert_eq!(find("web", &supplementary, passwd, group).unwrap().groups, [34, 50, 60, 70]);
     }
 }

@@ -1,0 +1,173 @@
+//! Attaches to the main process of a task and waits for its exit, for `run` and `attach`.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use shoal_protocol::TaskState;
+use shoal_protocol::detach_keys::DetachKeys;
+use shoal_protocol::docker_api::Task;
+use shoal_protocol::spec::container::AWAIT_CLIENT_MAX;
+use tokio::time::{sleep, timeout};
+
+use crate::client::{Client, escape};
+use crate::error::CliError;
+use crate::multiplex;
+use crate::session::Session;
+use crate::table::printable;
+
+/// Interval for polling the task.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Interval for polling an attached task, and idle timeout for its output after the exit. Docker Engine never closes
+/// the output of a container that exited just before the attach.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The idle timeout for output that must be complete. A link that is silent for this long is dead.
+const LOSSLESS_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Time limit for the cluster to learn of a program's end, once its output has ended.
+const EXIT_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Exit status if the program did not run. Source: `docker run`.
+const NOT_RUN: u8 = 125;
+
+/// The end of a task.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Exited(u8),
+    /// The program did not start, or its end is not known.
+    NotRun(String),
+}
+
+impl Outcome {
+    /// Returns the result of a command that ends as the program did. Says why if that did not run.
+    pub(crate) fn report(&self) -> Result<(), CliError> {
+        match self {
+            Self::Exited(0) => Ok(()),
+            Self::Exited(code) => Err(CliError::Exited(*code)),
+            Self::NotRun(reason) => {
+                eprintln!("{}", printable(reason));
+                Err(CliError::Exited(NOT_RUN))
+            }
+        }
+    }
+}
+
+/// A task that has started.
+pub(crate) struct AttachedTask<'a>(Session<'a>);
+
+impl<'a> AttachedTask<'a> {
+    /// `keys` are those of [`Session`].
+    pub(crate) fn new(client: &'a Client, task: &Task, tty: bool, keys: Option<DetachKeys>) -> Self {
+        Self(Session { client, path: format!("/tasks/{}", escape(&task.id)), tty, keys })
+    }
+
+    /// Shows all output of a program that awaits its client, and gives it the user's input if that is wanted. `began`
+    /// is a moment before the task started. Returns how it has ended.
+    pub(crate) async fn attach_from_start(&self, began: Instant) -> Result<Outcome, CliError> {
+        let (outcome, waited) = loop {
+            let waited = began.elapsed();
+            match self.attach(true).await {
+                Err(CliError::Daemon { status: 409, .. }) => {} // it does not run yet, or not any more
+                joined => break (joined?.ok_or_else(|| self.connection_lost())?, waited),
+            }
+            match outcome(&self.0.client.get(&self.0.path).await?) {
+                // It has ended without its client, so the log has what it wrote.
+                Some(outcome @ Outcome::Exited(_)) => break (self.show_log().await.map(|()| outcome)?, waited),
+                Some(outcome @ Outcome::NotRun(_)) => return Ok(outcome),
+                None => sleep(POLL_INTERVAL).await,
+            }
+        };
+        if waited >= AWAIT_CLIENT_MAX && outcome == Outcome::Exited(0) {
+            let text = "the beginning of the output may be missing, as this client was attached too late";
+            return Err(CliError::Failed(text.to_owned()));
+        }
+        Ok(outcome)
+    }
+
+    /// Connects the user with the program until its output ends. Returns how it has ended; `None` if it goes on.
+    pub(crate) async fn attach(&self, from_start: bool) -> Result<Option<Outcome>, CliError> {
+        let Session { client, path, keys, .. } = &self.0;
+        let stdin = u8::from(keys.is_some());
+        let logs = u8::from(from_start);
+        let path = format!("{path}/attach?stream=1&stdout=1&stderr=1&stdin={stdin}&logs={logs}");
+        let connection = client.upgrade(&path, &Value::Null).await?;
+        let has_heard = Cell::new(true);
+        let lingered = async {
+            self.wait_for_exit(IDLE_TIMEOUT).await?;
+            while has_heard.replace(false) {
+                sleep(if from_start { LOSSLESS_IDLE_TIMEOUT } else { IDLE_TIMEOUT }).await;
+            }
+            Ok::<_, CliError>(())
+        };
+        tokio::select! {
+            biased;
+            held = self.0.relay(connection, || has_heard.set(true)) => held?,
+            Ok(()) = lingered => {}
+        }
+        timeout(EXIT_REPORT_TIMEOUT, self.wait_for_exit(POLL_INTERVAL)).await.ok().transpose()
+    }
+
+    /// Returns the error for a connection that has ended before its program.
+    pub(crate) fn connection_lost(&self) -> CliError {
+        let task = self.0.path.trim_start_matches("/tasks/");
+        CliError::Failed(format!("the connection ended before the program did: 'shoal attach {task}' returns to it"))
+    }
+
+    async fn show_log(&self) -> Result<(), CliError> {
+        let output = self.0.client.stream(&format!("{}/logs?follow=1&stdout=1&stderr=1", self.0.path)).await?;
+        multiplex::show(output, async |bytes| Ok(bytes)).await
+    }
+
+    /// Polls the task at this interval until it has ended.
+    async fn wait_for_exit(&self, pause: Duration) -> Result<Outcome, CliError> {
+        loop {
+            match outcome(&self.0.client.get(&self.0.path).await?) {
+                Some(outcome) => return Ok(outcome),
+                None => sleep(pause).await,
+            }
+        }
+    }
+}
+
+/// Returns how a task has ended; `None` if it has not.
+pub(crate) fn outcome(task: &Task) -> Option<Outcome> {
+    let code = task.status.container_status.as_ref().map_or(0, |container| container.exit_code);
+    match task.status.state {
+        TaskState::Complete => Some(Outcome::Exited(0)),
+        // An exit status has only eight bits.
+        TaskState::Failed if code > 0 => Some(Outcome::Exited((code & 0xff) as u8)),
+        state if state.is_terminal() && task.status.err.is_empty() => {
+            Some(Outcome::NotRun(format!("the task on node {} was stopped", task.node_name())))
+        }
+        state if state.is_terminal() => {
+            Some(Outcome::NotRun(format!("node {}: {}", task.node_name(), task.status.err)))
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_program_that_ran_has_an_exit_status() {
+        let not_run = |text: &str| Some(Outcome::NotRun(text.to_owned()));
+        for (state, code, error, want) in [
+            ("running", 0, "", None),
+            ("complete", 0, "", Some(Outcome::Exited(0))),
+            ("failed", 3, "task: non-zero exit (3)", Some(Outcome::Exited(3))),
+            ("failed", 0, "no such program", not_run("node n1: no such program")),
+            ("rejected", 0, "No such image: x", not_run("node n1: No such image: x")),
+            ("shutdown", 143, "", not_run("the task on node n1 was stopped")),
+        ] {
+            let status = json!({"State": state, "Err": error, "ContainerStatus": {"ExitCode": code}});
+            let task = shoal_protocol::json::read_value(json!({"NodeHostname": "n1", "Status": status})).unwrap();
+            assert_eq!(outcome(&task), want, "{state}");
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! The command `shoal service move`.
+
+use serde_json::json;
+use shoal_protocol::docker_api::{Node, Service};
+use shoal_protocol::spec::node_loss::NODE;
+
+use super::update::{UpdateRequest, read, send};
+use super::{WaitArgs, volume};
+use crate::client::{Client, escape};
+use crate::error::CliError;
+use crate::output::print;
+use crate::progress::{self, Asked};
+
+/// Flags of `service move`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_long_help = "The volumes of the tasks move first, as with 'shoal volume move'. If the target node already has volumes of \
+                        these names, the tasks use those. So a service can return to data that it had to leave behind."
+)]
+pub(crate) struct MoveArgs {
+    #[command(flatten)]
+    wait: WaitArgs,
+    /// Do not move volumes: start with those on the target node, or with new ones
+    #[arg(long)]
+    leave_data: bool,
+    /// Service name or ID
+    service: String,
+    /// Name or ID of the target node
+    node: String,
+}
+
+/// Moves the tasks of a service to a node, with their volumes.
+pub(crate) async fn run(client: &Client, args: MoveArgs) -> Result<(), CliError> {
+    let node: Node = client.get(&format!("/nodes/{}", escape(&args.node))).await?;
+    let service = read(client, &args.service).await?;
+    let path = format!("/shoal/services/{}/move", escape(&service.id));
+    let body = json!({"To": node.id, "LeaveData": args.leave_data});
+    if volume::follow(client, &path, &body, args.wait.quiet).await? {
+        print(&format!("{}\n", args.service))?;
+        let wait = args.wait;
+        return match wait.detach {
+            true => Ok(()),
+            false => progress::wait(client, &service.id, &args.service, Asked::Forward, wait.quiet).await,
+        };
+    }
+    let mut spec = service.spec.clone();
+    spec.labels.insert(NODE.to_owned(), node.id);
+    spec.task_template.force_update = spec.task_template.force_update.wrapping_add(1);
+    let sent = UpdateRequest {
+        service: Service { spec, ..service },
+        asked: Asked::Forward,
+        auth: None,
+        unpinned: None,
+        resolves: false,
+    };
+    send(client, sent, &args.service, args.wait).await
+}

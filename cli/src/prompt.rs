@@ -1,0 +1,167 @@
+//! Prompts for passwords, passphrases and confirmations.
+
+use std::fs;
+use std::io::{BufRead, IsTerminal, Read, stdin};
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+
+use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
+
+use crate::error::CliError;
+
+/// Upper bound on the length of a typed line in bytes.
+const LINE_BYTES_MAX: u64 = 1024;
+
+/// Upper bound on the size of a passphrase file in bytes.
+const FILE_BYTES_MAX: u64 = 64 * 1024;
+
+/// Reads a line from standard input. On a terminal, prints a prompt and hides the typed text.
+pub(crate) fn read_hidden(prompt: &str) -> std::io::Result<String> {
+    let input = stdin();
+    let _hidden = if input.is_terminal() {
+        eprint!("{prompt}: ");
+        Some(NoEcho::start()?)
+    } else {
+        None
+    };
+    read_line()
+}
+
+/// Reads a line from standard input after a prompt.
+pub(crate) fn read_shown(prompt: &str) -> std::io::Result<String> {
+    eprint!("{prompt}: ");
+    read_line()
+}
+
+fn read_line() -> std::io::Result<String> {
+    let mut line = String::new();
+    stdin().lock().take(LINE_BYTES_MAX).read_line(&mut line)?;
+    Ok(line.trim().to_owned())
+}
+
+/// Asks a question on a terminal. Without a terminal, fails with a reference to the flag that skips the question.
+pub(crate) fn confirm(question: &str) -> Result<bool, CliError> {
+    if !stdin().is_terminal() {
+        return Err(CliError::Failed("cannot ask for confirmation without a terminal; use --yes".to_owned()));
+    }
+    eprint!("{question} [y/N] ");
+    let answer = read_line().map_err(|error| CliError::Failed(format!("failed to read the answer: {error}")))?;
+    Ok(["y", "yes"].contains(&answer.to_lowercase().as_str()))
+}
+
+/// Prints a warning and asks for confirmation. As in Docker's client, only "y" means yes.
+pub(crate) fn is_confirmed(warning: &str) -> Result<bool, CliError> {
+    eprint!("{warning}Are you sure you want to continue? [y/N] ");
+    let answer = read_line().map_err(|error| CliError::Failed(format!("failed to read standard input: {error}")))?;
+    Ok(answer.eq_ignore_ascii_case("y"))
+}
+
+/// The flag for the passphrase of a backup.
+#[derive(Debug, clap::Args)]
+pub(crate) struct PassphraseArgs {
+    /// File with the passphrase of the backup [default: prompt for it]
+    #[arg(long, env = "SHOAL_BACKUP_PASSPHRASE_FILE", value_name = "FILE")]
+    passphrase_file: Option<PathBuf>,
+}
+
+impl PassphraseArgs {
+    /// Returns the passphrase for a new backup: the first line of the file, or one that is typed twice, because a
+    /// mistyped one would make the backup useless.
+    pub(crate) fn for_sealing(&self) -> Result<String, CliError> {
+        match &self.passphrase_file {
+            Some(file) => in_file(file, &read_file(file)?),
+            None => typed(true),
+        }
+    }
+
+    /// Returns the passphrases with which to try a backup, at least one. Version 0.1 took a file's bytes as they were,
+    /// with a byte order mark or the zeros of UTF-16, and its backups open only with these.
+    pub(crate) fn for_opening(&self) -> Result<Vec<String>, CliError> {
+        let Some(file) = &self.passphrase_file else { return Ok(vec![typed(false)?]) };
+        let bytes = read_file(file)?;
+        let literal = std::str::from_utf8(&bytes).ok().and_then(|text| first_line(text).ok());
+        match (in_file(file, &bytes), literal) {
+            (Ok(meant), Some(literal)) if meant != literal => Ok(vec![meant, literal]),
+            (Ok(only), _) | (Err(_), Some(only)) => Ok(vec![only]),
+            (Err(error), None) => Err(error),
+        }
+    }
+}
+
+fn read_file(file: &Path) -> Result<Vec<u8>, CliError> {
+    let mut bytes = Vec::new();
+    let read = fs::File::open(file).and_then(|open| open.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
+    read.map_err(|error| CliError::Failed(format!("failed to read {}: {error}", file.display())))?;
+    Ok(bytes)
+}
+
+fn in_file(file: &Path, bytes: &[u8]) -> Result<String, CliError> {
+    let failed = |error| CliError::Failed(format!("failed to read {}: {error}", file.display()));
+    first_line(&shoal_protocol::text::decode(bytes).map_err(failed)?)
+}
+
+fn typed(is_new: bool) -> Result<String, CliError> {
+    first_line(&prompt(is_new).map_err(|error| CliError::Failed(format!("failed to read the passphrase: {error}")))?)
+}
+
+fn first_line(text: &str) -> Result<String, CliError> {
+    match text.lines().next().unwrap_or_default().trim() {
+        "" => Err(CliError::Failed(
+            "the passphrase is empty: type one, or name a file that has one with --passphrase-file".to_owned(),
+        )),
+        line => Ok(line.to_owned()),
+    }
+}
+
+fn prompt(is_new: bool) -> std::io::Result<String> {
+    let text = read_hidden("Enter passphrase of the backup")?;
+    if is_new && stdin().is_terminal() && read_hidden("Repeat it")? != text {
+        return Err(std::io::Error::other("the passphrases differ"));
+    }
+    Ok(text)
+}
+
+/// A terminal without echo. Dropping this value restores the terminal.
+struct NoEcho {
+    before: Termios,
+}
+
+impl NoEcho {
+    fn start() -> std::io::Result<Self> {
+        let before = tcgetattr(stdin().as_fd())?;
+        let mut hidden = before.clone();
+        hidden.local_modes.remove(LocalModes::ECHO);
+        hidden.local_modes.insert(LocalModes::ECHONL);
+        tcsetattr(stdin().as_fd(), OptionalActions::Now, &hidden)?;
+        Ok(Self { before })
+    }
+}
+
+impl Drop for NoEcho {
+    fn drop(&mut self) {
+        let _ = tcsetattr(stdin().as_fd(), OptionalActions::Now, &self.before);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_passphrase_is_the_same_however_it_was_saved_and_old_backups_still_open() {
+        let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
+        for (name, bytes, sealing, opening) in [
+            ("plain", b"key\nmore".to_vec(), Some("key"), &["key"][..]),
+            ("Notepad", "\u{feff}key\r\n".into(), Some("key"), &["key", "\u{feff}key"]),
+            ("PowerShell", utf16("\u{feff}key\r\n"), Some("key"), &["key"]),
+            ("UTF-16 without a mark", utf16("ab"), None, &["a\0b\0"]),
+            ("empty", b"\n".to_vec(), None, &[]),
+        ] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            fs::write(&file, bytes).unwrap();
+            let args = PassphraseArgs { passphrase_file: Some(file.path().to_owned()) };
+            assert_eq!(args.for_sealing().ok().as_deref(), sealing, "{name}");
+            assert_eq!(args.for_opening().unwrap_or_default(), opening, "{name}");
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! `docker wait`: responds with the exit code once a container has exited.
+
+use std::convert::Infallible;
+
+use axum::body::Body;
+use axum::extract::{Path, Query, State};
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use futures::FutureExt;
+use serde::Deserialize;
+use serde_json::json;
+use shoal_containers::driver::container_manager::WaitCondition;
+use shoal_containers::driver::inventory::ContainerState;
+
+use crate::local::containers;
+use crate::{Api, ApiError};
+
+#[derive(Debug, Deserialize)]
+pub(super) struct WaitQuery {
+    #[serde(default)]
+    condition: String,
+}
+
+/// `POST /containers/{id}/wait`. The headers are sent at once, the body when the condition is met.
+pub(super) async fn wait(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    Query(query): Query<WaitQuery>,
+) -> Result<Response, ApiError> {
+    let inventory = api.backend.inventory().await?;
+    let container = containers::find(inventory.containers(false).await?, &name)?;
+    let condition = match &*query.condition {
+        "" | "not-running" => WaitCondition::NotRunning,
+        "next-exit" => WaitCondition::NextExit,
+        "removed" => WaitCondition::Removed,
+        other => return Err(ApiError::invalid(format!("invalid condition: \"{other}\""))),
+    };
+    // The container of a task never restarts, so after its exit `next-exit` waits for its removal.
+    let has_ended = matches!(container.state, ContainerState::Exited { .. });
+    let task = container.plan.task;
+    let is_removed = condition == WaitCondition::Removed || condition == WaitCondition::NextExit && has_ended;
+    let waiting = match container.standalone {
+        Some(_) => api.container_manager().await?.wait(task, condition)?.map(Ok).boxed(),
+        None => async move { inventory.wait(task, is_removed).await }.boxed(),
+    };
+    let ended = async move {
+        let response = match waiting.await {
+            Ok(exit) => json!({"StatusCode": exit.code, "Error": null}),
+            Err(error) => json!({"StatusCode": -1, "Error": {"Message": error.to_string()}}),
+        };
+        Ok::<_, Infallible>(format!("{response}\n"))
+    };
+    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(futures::stream::once(ended))).into_response())
+}

@@ -1,0 +1,161 @@
+//! `GET /`: a read-only web page with the state of the cluster as this node sees it.
+//!
+//! The page is complete without scripts; then the browser reloads it. With scripts, a few lines fetch `/shoal/page`,
+//! which is the same contents without the frame, every two seconds. The page loads nothing from other hosts.
+
+use std::fmt::Display;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use futures::TryStreamExt;
+use sha2::{Digest, Sha256};
+use tokio::sync::Mutex;
+
+use self::contents::{Contents, TASKS_MAX};
+use self::html::Html;
+use crate::server::frames;
+use crate::snapshot::{Selector, SnapshotQuery, TaskSelector};
+use crate::{Api, ApiError, logs};
+
+mod contents;
+mod html;
+mod usage;
+
+/// Age up to which contents are reused. So the node renders them at most once in this time, however many browsers ask.
+const CACHE_TTL: Duration = Duration::from_secs(1);
+
+/// Number of lines that the page shows of a task's output.
+const LOG_LINES: usize = 500;
+
+const STYLE: &str = include_str!("page/page.css");
+const SCRIPT: &str = include_str!("page/page.js");
+
+/// The content security policy, which allows the page's own style and script and nothing else.
+static CONTENT_SECURITY_POLICY: LazyLock<HeaderValue> = LazyLock::new(|| {
+    let hash = |text: &str| format!("'sha256-{}'", STANDARD.encode(Sha256::digest(text)));
+    let policy = format!(
+        "default-src 'none'; style-src {}; script-src {}; connect-src 'self'; img-src data:; base-uri 'none'; \
+         form-action 'none'; frame-ancestors 'none'",
+        hash(STYLE),
+        hash(SCRIPT)
+    );
+    HeaderValue::from_str(&policy).expect("base64 is valid in a header value")
+});
+
+/// The cache that all requests for the page share.
+#[derive(Debug, Default)]
+pub(crate) struct PageCache {
+    /// The last rendered contents, which all requests within [`CACHE_TTL`] get.
+    rendered: Mutex<Option<(Instant, Rendered)>>,
+    usage: usage::UsageCache,
+}
+
+/// The rendered contents, with the HTTP status and the page's title.
+#[derive(Debug, Clone)]
+struct Rendered {
+    status: StatusCode,
+    title: String,
+    contents: String,
+}
+
+/// `GET /`.
+pub(crate) async fn show(State(api): State<Api>) -> Response {
+    let rendered = render_cached(&api).await;
+    let mut page = Html::default();
+    page.markup("<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">")
+        .markup("<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">")
+        .markup("<noscript><meta http-equiv=\"refresh\" content=\"5\"></noscript>")
+        .markup("<link rel=\"icon\" href=\"data:,\"><title>")
+        .text(&rendered.title)
+        .markup("</title><style>")
+        .markup(STYLE)
+        .markup("</style></head><body><header><h1>shoal</h1><span class=\"quiet\">as seen by ")
+        .text(&rendered.title)
+        .markup("</span><span id=\"lost\" class=\"bad\" role=\"status\"></span></header><main>");
+    let page = page.into_text()
+        + &rendered.contents
+        + "</main><footer>Read-only. Use <code>shoal</code> to make changes.</footer><script>"
+        + SCRIPT
+        + "</script></body></html>\n";
+    html_response(rendered.status, page)
+}
+
+/// `GET /shoal/page`.
+pub(crate) async fn show_contents(State(api): State<Api>) -> Response {
+    let rendered = render_cached(&api).await;
+    html_response(rendered.status, rendered.contents)
+}
+
+/// `GET /shoal/page/log/{id}`: the tail of a task's log, as plain text.
+pub(crate) async fn show_log(State(api): State<Api>, Path(task): Path<String>) -> Result<Response, ApiError> {
+    let lines = logs::tail(api, &task, LOG_LINES).await?;
+    let text = lines.map_ok(|line| frames::unframe(&line).map(|(_, text)| text).unwrap_or_default());
+    Ok((headers("text/plain; charset=utf-8"), Body::from_stream(text)).into_response())
+}
+
+fn html_response(status: StatusCode, html: String) -> Response {
+    (status, headers("text/html; charset=utf-8"), html).into_response()
+}
+
+fn headers(content: &'static str) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content));
+    headers.insert(header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY.clone());
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(header::X_FRAME_OPTIONS, HeaderValue::from_static("DENY"));
+    headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+    headers
+}
+
+/// Returns the contents, rendered again if they are too old. Concurrent requests wait for the same rendering.
+async fn render_cached(api: &Api) -> Rendered {
+    let mut cached = api.page_cache.rendered.lock().await;
+    if let Some((rendered_at, rendered)) = &*cached
+        && rendered_at.elapsed() < CACHE_TTL
+    {
+        return rendered.clone();
+    }
+    let title = api.backend.node_status().hostname;
+    let rendered = match read_contents(api).await {
+        Ok(contents) => Rendered { status: StatusCode::OK, title, contents: contents.render().into_text() },
+        Err(error) => {
+            let mut html = Html::default();
+            html.markup("<section><h2>The cluster cannot be shown</h2><p>")
+                .text(&error.message)
+                .markup("</p></section>");
+            Rendered { status: error.status, title, contents: html.into_text() }
+        }
+    };
+    *cached = Some((Instant::now(), rendered.clone()));
+    rendered
+}
+
+async fn read_contents(api: &Api) -> Result<Contents, ApiError> {
+    let selection = SnapshotQuery {
+        nodes: Selector::All,
+        services: Selector::All,
+        counts: true,
+        tasks: TaskSelector::Top(TASKS_MAX),
+        states: true,
+        ..SnapshotQuery::default()
+    };
+    Ok(Contents {
+        snapshot: api.backend.snapshot(selection).await?,
+        status: api.backend.status().await?,
+        events: api.backend.events().subscribe().history,
+        usage: usage::latest(api),
+        now: api.backend.now(),
+    })
+}
+
+/// Returns a number with its noun: `1 node`, `2 nodes`.
+fn pluralize(count: impl Display + PartialEq<usize>, one: &'static str, many: &'static str) -> String {
+    format!("{count} {}", if count == 1 { one } else { many })
+}

@@ -1,0 +1,102 @@
+//! Builds HTML safely: markup comes from literals in this program, and all other text is escaped.
+
+use std::fmt::{Display, Write};
+
+/// Upper bound on the characters of one text; longer ones are cut and end with an ellipsis.
+const TEXT_CHARS_MAX: usize = 200;
+
+/// A fragment of a page.
+#[derive(Debug, Default)]
+pub(super) struct Html(String);
+
+impl Html {
+    /// Appends markup. Only literals are accepted, so that no foreign text can become markup.
+    pub(super) fn markup(&mut self, markup: &'static str) -> &mut Self {
+        self.0.push_str(markup);
+        self
+    }
+
+    /// Appends a text, escaped so that it is also safe inside a quoted attribute.
+    pub(super) fn text(&mut self, text: impl Display) -> &mut Self {
+        // Writing to a string cannot fail.
+        let _ = write!(Escaped { html: &mut self.0, remaining: TEXT_CHARS_MAX }, "{text}");
+        self
+    }
+
+    /// Appends another fragment.
+    pub(super) fn fragment(&mut self, part: &Html) -> &mut Self {
+        self.0.push_str(&part.0);
+        self
+    }
+
+    /// Returns the HTML as text.
+    pub(super) fn into_text(self) -> String {
+        self.0
+    }
+}
+
+/// A writer that escapes its input and cuts it at a number of characters.
+struct Escaped<'a> {
+    html: &'a mut String,
+    remaining: usize,
+}
+
+impl Write for Escaped<'_> {
+    fn write_str(&mut self, text: &str) -> std::fmt::Result {
+        for character in text.chars() {
+            match self.remaining {
+                0 => return Ok(()),
+                1 => self.html.push('…'),
+                _ => self.push(character),
+            }
+            self.remaining -= 1;
+        }
+        Ok(())
+    }
+}
+
+impl Escaped<'_> {
+    fn push(&mut self, character: char) {
+        match character {
+            '&' => self.html.push_str("&amp;"),
+            '<' => self.html.push_str("&lt;"),
+            '>' => self.html.push_str("&gt;"),
+            '"' => self.html.push_str("&quot;"),
+            '\'' => self.html.push_str("&#39;"),
+            // Control characters, and those that reverse the direction of text, could disguise a name.
+            character if character.is_control() || is_bidi_control(character) => self.html.push('\u{fffd}'),
+            character => self.html.push(character),
+        }
+    }
+}
+
+/// Returns true for characters that change the direction of text. Source: Unicode, `Bidi_Control`.
+fn is_bidi_control(character: char) -> bool {
+    matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(text: &str) -> String {
+        let mut html = Html::default();
+        html.text(text);
+        html.into_text()
+    }
+
+    #[test]
+    fn texts_cannot_become_markup() {
+        assert_eq!(text("<script>\"&'"), "&lt;script&gt;&quot;&amp;&#39;");
+        assert_eq!(text("a\0b\nc\u{202e}d"), "a\u{fffd}b\u{fffd}c\u{fffd}d");
+        assert_eq!(text("é漢"), "é漢");
+    }
+
+    #[test]
+    fn long_texts_are_truncated() {
+        assert_eq!(text(&"x".repeat(199)).chars().count(), 199);
+        let long = text(&"<".repeat(5000));
+        assert_eq!(long.matches("&lt;").count(), TEXT_CHARS_MAX - 1);
+        assert!(long.ends_with('…'));
+    }
+}

@@ -1,0 +1,52 @@
+//! Read-your-writes consistency: delays the response to a write until this node's replica contains it.
+
+use std::time::Duration;
+
+use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId};
+use tokio::time::timeout;
+
+use crate::snapshot::{Selector, SnapshotQuery};
+use crate::{Api, Snapshot};
+
+/// Upper bound on the time that a response waits until a write has reached this node's own state.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Api {
+    /// Waits until this node's own state contains a write, so that the client can read it here. Index 0 waits for a
+    /// removal.
+    ///
+    /// The write is already durable. So the response is sent even if it does not arrive in time.
+    pub(crate) async fn wait_for_service(&self, id: ServiceId, index: u64) {
+        let selection = SnapshotQuery { services: Selector::Named(vec![id.to_string()]), ..SnapshotQuery::default() };
+        self.wait_for(selection, index, |snapshot| snapshot.services.first().map(|service| service.object.index)).await;
+    }
+
+    /// Waits for a write of a node, as [`Self::wait_for_service`] does.
+    pub(crate) async fn wait_for_node(&self, id: NodeId, index: u64) {
+        let selection = SnapshotQuery { nodes: Selector::Named(vec![id.to_string()]), ..SnapshotQuery::default() };
+        self.wait_for(selection, index, |snapshot| snapshot.nodes.first().map(|node| node.object.index)).await;
+    }
+
+    /// Waits for a write of a secret, config or network, as [`Self::wait_for_service`] does.
+    pub(crate) async fn wait_for_object(&self, kind: Kind, id: ObjectId, index: u64) {
+        let selection =
+            SnapshotQuery { objects: Some((kind, Selector::Named(vec![id.to_string()]))), ..SnapshotQuery::default() };
+        self.wait_for(selection, index, |snapshot| snapshot.objects.first().map(|object| object.head.index)).await;
+    }
+
+    async fn wait_for(&self, selection: SnapshotQuery, index: u64, index_of: impl Fn(&Snapshot) -> Option<u64>) {
+        let Ok(mut changes) = self.backend.watch_changes().await else { return };
+        let arrives = async {
+            while let Ok(snapshot) = self.backend.snapshot(selection.clone()).await {
+                let has_arrived = match index_of(&snapshot) {
+                    Some(stored) => index > 0 && stored >= index,
+                    None => index == 0,
+                };
+                if has_arrived || changes.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        let _ = timeout(REPLICATION_TIMEOUT, arrives).await;
+    }
+}

@@ -1,0 +1,175 @@
+//! `/services`: lists, inspects, creates, updates and removes services.
+
+use axum::extract::{Path, Query, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use serde::Deserialize;
+use shoal_protocol::docker_api::{Created, Updated};
+use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::spec::volume_sharing::{self, SHARED};
+use shoal_protocol::write::{CredentialsChange, Write};
+use shoal_protocol::{Level, ServiceId};
+
+use super::require_level;
+use crate::local::registry;
+use crate::render::{self, Extras};
+use crate::server::filters::Filters;
+use crate::server::query;
+use crate::snapshot::{Selector, ServiceView, SnapshotQuery};
+use crate::{Api, ApiError, logs, name_generator};
+
+pub(crate) mod resolve_image;
+
+/// Returns the routes below `/services`.
+pub(super) fn routes() -> Router<Api> {
+    Router::new()
+        .route("/services", get(list))
+        .route("/services/create", post(create))
+        .route("/services/{id}", get(inspect).delete(remove))
+        .route("/services/{id}/update", post(update))
+        .route("/services/{id}/logs", get(logs::service_logs))
+}
+
+/// The supported filter keys of listings.
+const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct ListQuery {
+    filters: Option<String>,
+    status: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct InspectQuery {
+    #[serde(rename = "insertDefaults")]
+    insert_defaults: Option<String>,
+    status: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct UpdateQuery {
+    version: Option<String>,
+    rollback: Option<String>,
+    #[serde(rename = "registryAuthFrom")]
+    registry_auth_from: Option<String>,
+    #[serde(rename = "resolveImage")]
+    resolve_image: Option<String>,
+}
+
+/// `GET /services`.
+pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Response, ApiError> {
+    let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
+    let status = query::is_true(query.status.as_deref());
+    let selection = SnapshotQuery { services: Selector::All, counts: status, ..SnapshotQuery::default() };
+    let snapshot = api.backend.snapshot(selection).await?;
+    let extras = Extras { status, defaults: false };
+    let services = snapshot.services.iter().filter(|service| matches_filters(service, &filters));
+    render::listing(&services.map(|service| render::service(service, extras)).collect::<Vec<_>>())
+}
+
+fn matches_filters(service: &ServiceView, filters: &Filters) -> bool {
+    let mode = service.spec.mode.kind().name();
+    filters.any("id", |id| service.id.to_string().starts_with(id))
+        && filters.any("name", |name| service.spec.name.starts_with(name))
+        && filters.any("mode", |wanted| wanted == mode)
+        && filters.any("runtime", |runtime| runtime == "container")
+        && filters.labels("label", &service.spec.labels)
+}
+
+/// `GET /services/{id}`.
+pub(crate) async fn inspect(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    Query(query): Query<InspectQuery>,
+) -> Result<Json<impl serde::Serialize>, ApiError> {
+    let status = query::is_true(query.status.as_deref());
+    let (_, service) = api.service(&name, status).await?;
+    let extras = Extras { status, defaults: query::is_true(query.insert_defaults.as_deref()) };
+    Ok(Json(render::service(&service, extras)))
+}
+
+/// `POST /services/create`.
+pub(crate) async fn create(
+    State(api): State<Api>,
+    headers: HeaderMap,
+    body: String,
+) -> Result<(StatusCode, Json<Created>), ApiError> {
+    let login = registry::auth_header(&headers)?;
+    let mut spec: ServiceSpec = query::json_body(&body)?;
+    let id = ServiceId(rand::random());
+    if spec.name.is_empty() {
+        spec.name = name_generator::generate(id.0);
+    }
+    let mut spec = api.validate_spec(spec, None).await?;
+    let image_warning = api.resolve_image(id, &mut spec, None, None, login.auth.as_ref()).await?;
+    let spec = spec.to_json();
+    let credentials = match login.auth {
+        Some(auth) => api.seal_credentials(id, &auth).await?,
+        None => None,
+    };
+    let written = api.backend.write(Write::CreateService { id, spec, credentials }).await?;
+    api.wait_for_service(id, written.index).await;
+    let warnings = login.warning.into_iter().chain(image_warning).chain(written.warnings).collect();
+    Ok((StatusCode::CREATED, Json(Created { id: id.to_string(), warnings })))
+}
+
+/// `POST /services/{id}/update`.
+pub(crate) async fn update(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    Query(query): Query<UpdateQuery>,
+    headers: HeaderMap,
+    body: String,
+) -> Result<Json<Updated>, ApiError> {
+    let login = registry::auth_header(&headers)?;
+    let version = query::version("service", query.version.as_deref())?;
+    let rollback = match query.rollback.as_deref().unwrap_or_default() {
+        "" | "none" => false, // Docker's client sends "none" with each update since version 29
+        "previous" => true,
+        other => return Err(ApiError::invalid(format!("unrecognized rollback option {other}"))),
+    };
+    let spec: ServiceSpec = query::json_body(&body)?;
+    let (_, service) = api.service(&name, false).await?;
+    let (spec, image_warning) = if rollback {
+        Default::default() // the lease holder uses the previous spec
+    } else {
+        let mut spec = api.validate_spec(spec, Some(&service.spec)).await?;
+        let requested = query.resolve_image.as_deref().map(|text| query::is_true(Some(text)));
+        let image_warning =
+            api.resolve_image(service.id, &mut spec, Some(&service.spec), requested, login.auth.as_ref()).await?;
+        (spec.to_json(), image_warning)
+    };
+    let credentials = match (login.auth, query.registry_auth_from.as_deref().unwrap_or_default()) {
+        (Some(auth), _) => CredentialsChange::Set(api.seal_credentials(service.id, &auth).await?),
+        (None, "" | "spec") => CredentialsChange::Keep,
+        (None, "previous-spec") => CredentialsChange::Previous,
+        (None, _) => return Err(ApiError::invalid("unsupported registryAuthFrom value")),
+    };
+    let write = Write::UpdateService { id: service.id, version, spec, rollback, credentials };
+    let written = api.backend.write(write).await?;
+    api.wait_for_service(service.id, written.index).await;
+    let warnings: Vec<_> = login.warning.into_iter().chain(image_warning).chain(written.warnings).collect();
+    Ok(Json(Updated { warnings: Some(warnings).filter(|warnings| !warnings.is_empty()) }))
+}
+
+/// `DELETE /services/{id}`.
+pub(crate) async fn remove(State(api): State<Api>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
+    let (_, service) = api.service(&name, false).await?;
+    api.backend.write(Write::RemoveService { id: service.id }).await?;
+    api.wait_for_service(service.id, 0).await;
+    Ok(StatusCode::OK)
+}
+
+impl Api {
+    /// Checks a client's spec, and returns it with the identifiers of its networks.
+    async fn validate_spec(&self, spec: ServiceSpec, before: Option<&ServiceSpec>) -> Result<ServiceSpec, ApiError> {
+        let is_shared = |spec: &ServiceSpec| volume_sharing::label_value(&spec.labels) == Some(SHARED);
+        if is_shared(&spec) && !before.is_some_and(is_shared) {
+            let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
+            require_level(level, Level::DATA_RULES, "a volume that replicas share")?;
+        }
+        self.with_network_ids(spec.checked()?).await
+    }
+}

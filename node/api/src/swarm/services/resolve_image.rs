@@ -1,0 +1,133 @@
+//! Resolves the tag of a service's image when the service is written, so that all of its tasks run the same image, and
+//! a new one under the same tag is a change like any other.
+//!
+//! Docker's client does this by default for registry images. Images from `docker load` are known only to the nodes.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{Path, Query, State};
+use futures::future::join_all;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use shoal_containers::driver::inventory::ContainerState;
+use shoal_control::task::plan::LABEL_SERVICE;
+use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::{Level, ServiceId};
+use tokio::time::timeout;
+
+use self::decision::{NodeImage, Step, TaggedImage};
+use crate::local::registry::distribution_request;
+use crate::server::fan_out::{CONCURRENT_NODES_MAX, query_node, target_nodes};
+use crate::snapshot::{NodeState, NodeView, SnapshotQuery};
+use crate::{Api, ApiError};
+
+mod decision;
+
+/// Timeouts for the queries of a node and of a registry. They are short, as every deployment waits for them.
+const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct TaggedQuery {
+    tag: String,
+    service: String,
+}
+
+/// `GET /shoal/tagged`: returns this node's image for a tag. Sent by managers.
+pub(crate) async fn tagged(
+    State(api): State<Api>,
+    Query(query): Query<TaggedQuery>,
+) -> Result<Json<[TaggedImage; 1]>, ApiError> {
+    let service = query.service.parse().map_err(|_| ApiError::invalid("service is not the ID of a service"))?;
+    Ok(Json([api.local_tagged_image(&query.tag, service).await?]))
+}
+
+/// `GET /shoal/services/{name}/image`: tells whether a deployment would find a new image.
+pub(crate) async fn changed(State(api): State<Api>, Path(name): Path<String>) -> Result<Json<Value>, ApiError> {
+    let (_, service) = api.service(&name, false).await?;
+    let mut spec = service.spec.clone();
+    api.resolve_image(service.id, &mut spec, Some(&service.spec), Some(true), None).await?;
+    Ok(Json(json!({"Changed": !spec.has_same_tasks(&service.spec)})))
+}
+
+impl Api {
+    /// Sets the resolved images of a spec that is about to be written, and returns a warning for the client, if any.
+    /// `previous` and `requested` are as in [`decision::prepare`].
+    pub(super) async fn resolve_image(
+        &self,
+        id: ServiceId,
+        spec: &mut ServiceSpec,
+        previous: Option<&ServiceSpec>,
+        requested: Option<bool>,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<Option<String>, ApiError> {
+        let Some(lookup) = decision::prepare(spec, previous, requested) else { return Ok(None) };
+        if self.backend.snapshot(SnapshotQuery::default()).await?.level < Level::RESOLVED_IMAGES {
+            return Ok(None);
+        }
+        let resolution = match lookup.on_node_images(&self.node_images(&lookup.tag, id).await?) {
+            Step::Done(resolution) => resolution,
+            Step::QueryRegistry => {
+                let digest = timeout(REGISTRY_TIMEOUT, self.registry_digest(&lookup.tag, auth)).await;
+                lookup.on_registry_digest(
+                    digest.unwrap_or_else(|_| Err(ApiError::unavailable("timed out waiting for a response"))),
+                )
+            }
+        };
+        spec.task_template.container_spec.resolved_images = resolution.images;
+        Ok(resolution.warning)
+    }
+
+    /// Queries the ready nodes for their image under a tag. This node comes first.
+    async fn node_images(&self, tag: &str, service: ServiceId) -> Result<Vec<NodeImage>, ApiError> {
+        let mut nodes = target_nodes(self, false).await?;
+        nodes.retain(|(node, is_me)| *is_me || node.state == NodeState::Ready);
+        nodes.sort_by_key(|(_, is_me)| !is_me);
+        // References consist of characters that need no escaping.
+        let path = format!("/shoal/tagged?tag={tag}&service={service}");
+        let query = async |(node, is_me): (NodeView, bool)| {
+            let response = async {
+                if is_me { self.local_tagged_image(tag, service).await } else { query_node(self, &node, &path).await }
+            };
+            let tagged = timeout(NODE_TIMEOUT, response).await.ok()?.ok()?;
+            let status = node.status?;
+            let engine = if status.has_engine() { status.engine } else { String::new() };
+            Some(NodeImage { hostname: status.hostname, platform: (status.architecture, engine), tagged })
+        };
+        Ok(join_all(nodes.into_iter().take(CONCURRENT_NODES_MAX).map(query)).await.into_iter().flatten().collect())
+    }
+
+    async fn local_tagged_image(&self, tag: &str, service: ServiceId) -> Result<TaggedImage, ApiError> {
+        let images = self.backend.images().await?;
+        let Some(image) = images.into_iter().find(|image| image.tags.iter().any(|other| other == tag)) else {
+            return Ok(TaggedImage { is_running: true, ..TaggedImage::default() });
+        };
+        let is_running = self.running_image_ids(service).await?.iter().all(|id| *id == image.id);
+        Ok(TaggedImage { is_loaded: image.digests.is_empty(), created: image.created.0, id: image.id, is_running })
+    }
+
+    /// Returns the IDs of the images that the running containers of a service have on this node.
+    async fn running_image_ids(&self, service: ServiceId) -> Result<Vec<String>, ApiError> {
+        if let Some(engine) = self.backend.engine() {
+            let filter = format!("%7B%22label%22%3A%5B%22{LABEL_SERVICE}%3D{service}%22%5D%7D");
+            let list = engine.get_json(&format!("/containers/json?filters={filter}")).await?;
+            let ids = list.as_array().into_iter().flatten().filter_map(|container| container["ImageID"].as_str());
+            return Ok(ids.map(str::to_owned).collect());
+        }
+        let mut containers = self.backend.inventory().await?.containers(false).await?;
+        containers.retain(|container| {
+            container.plan.service == service && matches!(container.state, ContainerState::Running { .. })
+        });
+        Ok(containers.into_iter().map(|container| container.image_id).collect())
+    }
+
+    async fn registry_digest(&self, tag: &str, auth: Option<&RegistryAuth>) -> Result<String, ApiError> {
+        let Some(engine) = self.backend.engine() else {
+            return Ok(self.backend.inventory().await?.resolve(tag, auth).await?.descriptor.digest);
+        };
+        let response = engine.forward_for_json(distribution_request(tag, auth)?).await?;
+        Ok(response["Descriptor"]["digest"].as_str().unwrap_or_default().to_owned())
+    }
+}

@@ -1,0 +1,40 @@
+//! Looks for a container's program before the container is started. The engine itself only does that at the start.
+
+use std::path::Path;
+
+use bollard::query_parameters::ContainerArchiveInfoOptionsBuilder;
+use shoal_protocol::TaskId;
+use shoal_protocol::spec::Mount;
+
+use super::{DockerDriver, status};
+use crate::driver::{DriverError, path_lookup};
+
+impl DockerDriver {
+    /// Fails if the program of a created container is at none of its candidate paths. `volumes` are not mounted yet,
+    /// and what is in them is unknown.
+    pub(super) async fn check_program_exists(&self, task: TaskId, volumes: &[Mount]) -> Result<(), DriverError> {
+        let id = self.container(task).await?;
+        let inspected = self.inspect(task, &id).await?;
+        let config = inspected.config.unwrap_or_default();
+        let Some(program) = inspected.path.filter(|path| !path.is_empty()) else { return Ok(()) };
+        let env = config.env.unwrap_or_default();
+        let search =
+            env.iter().find_map(|variable| variable.strip_prefix("PATH=")).unwrap_or(path_lookup::PATH_DEFAULT);
+        for place in path_lookup::candidates(&program, &config.working_dir.unwrap_or_default(), search) {
+            if volumes.iter().any(|volume| Path::new(&place).starts_with(&volume.target)) {
+                return Ok(());
+            }
+            let options = ContainerArchiveInfoOptionsBuilder::default().path(&place).build();
+            match self.docker.get_container_archive_info(&id, Some(options)).await {
+                Err(error) if status(&error) == Some(404) => {}
+                Ok(_) => return Ok(()),
+                Err(error) => {
+                    // Starting the container will report a missing program.
+                    tracing::debug!(%task, place, %error, "failed to check whether a program exists");
+                    return Ok(());
+                }
+            }
+        }
+        Err(DriverError::Invalid(path_lookup::not_found_message(&program)))
+    }
+}

@@ -1,0 +1,165 @@
+//! Reads the run state of a container from its files, and stops, kills and removes it.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::task::JoinError;
+
+use shoal_images::fs::{discard, is_corrupt};
+
+use crate::driver::DriverError;
+use crate::embedded::bundle::{self, Bundle, BundleDir, ExitRecord, ProcessState};
+use crate::embedded::clock::wall_now;
+use crate::embedded::error::failed;
+use crate::embedded::network::Network;
+use crate::embedded::{cgroup, process};
+
+/// Timeout for the kernel to end killed processes.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Exit code of a container that was killed: 128 + SIGKILL.
+pub const KILLED_CODE: i32 = 137;
+
+/// The state of a container in its life cycle.
+pub enum RunState {
+    /// The container was never started.
+    Created,
+    /// Started, and its supervisor runs.
+    Running(ProcessState),
+    /// Exited, with the recorded result.
+    Exited(ExitRecord),
+}
+
+impl RunState {
+    /// Returns the container's processes if it runs.
+    pub fn into_running(self) -> Option<ProcessState> {
+        match self {
+            Self::Running(processes) => Some(processes),
+            Self::Created | Self::Exited(_) => None,
+        }
+    }
+}
+
+/// Returns the state of a container. If its supervisor was killed or its records are damaged, kills the container and
+/// records its exit. Its files stay.
+pub fn read_state(directory: &BundleDir) -> io::Result<RunState> {
+    match read_records(directory) {
+        Err(error) if is_corrupt(&error) => {
+            tracing::error!(%error, "failed to read the state of a container; killing it");
+            kill_unsupervised(directory, &format!("a record of the container was damaged: {error}"))
+        }
+        state => state,
+    }
+}
+
+fn read_records(directory: &BundleDir) -> io::Result<RunState> {
+    if let Some(exit) = directory.exit()? {
+        return Ok(RunState::Exited(exit));
+    }
+    let Some(state) = directory.state()? else { return Ok(RunState::Created) };
+    if state.supervisor.is_alive()? {
+        return Ok(RunState::Running(state));
+    }
+    // The supervisor may have recorded the exit since the first read.
+    if let Some(exit) = directory.exit()? {
+        return Ok(RunState::Exited(exit));
+    }
+    // The kernel has killed the container, too, unless its program opted out of that.
+    kill_unsupervised(directory, "the supervisor of the container was killed, or its machine lost power")
+}
+
+fn kill_unsupervised(directory: &BundleDir, reason: &str) -> io::Result<RunState> {
+    cgroup::kill(&directory.bundle()?.cgroup)?;
+    // A container must stay removable when the disk is full.
+    let unrecorded = |error| ExitRecord {
+        code: KILLED_CODE,
+        error: format!("failed to record the exit: {error}"),
+        ended: wall_now(),
+    };
+    let record = directory.write_exit(KILLED_CODE, reason);
+    Ok(RunState::Exited(record.unwrap_or_else(unrecorded)))
+}
+
+/// Sends a running container its stop signal, and kills it after its stop timeout.
+pub async fn stop(bundle: &Bundle, state: &ProcessState) -> Result<(), DriverError> {
+    let what = "failed to stop container";
+    state.container.signal(process::signal(bundle.stop_signal)).map_err(failed(what))?;
+    cgroup::thaw(&bundle.cgroup).map_err(failed(what))?;
+    if state.supervisor.exits_within(bundle.plan.stop_grace).await.map_err(failed(what))? {
+        return Ok(());
+    }
+    kill(bundle, state).await
+}
+
+/// Kills a running container, and waits until its supervisor has recorded the exit.
+pub async fn kill(bundle: &Bundle, state: &ProcessState) -> Result<(), DriverError> {
+    let what = "failed to kill container";
+    cgroup::kill(&bundle.cgroup).map_err(failed(what))?;
+    if state.supervisor.exits_within(KILL_TIMEOUT).await.map_err(failed(what))? {
+        return Ok(());
+    }
+    Err(failed(what)(io::Error::from(io::ErrorKind::TimedOut)))
+}
+
+/// Kills a container and removes it with everything that belongs to it. Can be repeated after an error. Returns
+/// false if another call was faster.
+pub async fn remove_container(
+    directory: &BundleDir,
+    network: &Network,
+    pending_deletes: &PendingDeletes,
+) -> Result<bool, DriverError> {
+    let what = "failed to remove container";
+    if let Ok(bundle) = directory.bundle() {
+        // An unreadable state does not matter, because every process is in the cgroup.
+        if let Ok(RunState::Running(state)) = read_state(directory) {
+            kill(&bundle, &state).await?;
+        }
+        network.disconnect(bundle.plan.task).await.map_err(failed("failed to remove the container's interface"))?;
+        let group = bundle.cgroup;
+        let removed = tokio::task::spawn_blocking(move || cgroup::remove(&group));
+        removed.await.map_err(failed(what))?.map_err(failed("failed to remove the container's control group"))?;
+    }
+    remove_files(directory, pending_deletes).await
+}
+
+/// Removes the directory of a container that has nothing else left. Returns false if another call was faster.
+pub async fn remove_files(directory: &BundleDir, pending_deletes: &PendingDeletes) -> Result<bool, DriverError> {
+    let what = "failed to remove container";
+    let path = &directory.0;
+    let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+    // The directory is renamed first, so that a partly deleted container is never listed.
+    let trash = path.with_file_name(format!("removed-{}", name.trim_start_matches("removed-")));
+    match fs::rename(path, &trash) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(failed(what)(error)),
+        Ok(()) => pending_deletes.remove(trash).await.map(|()| true).map_err(failed(what)),
+    }
+}
+
+/// Directories of removed containers whose deletion failed and is retried later.
+#[derive(Clone, Default)]
+pub struct PendingDeletes(Arc<Mutex<Vec<PathBuf>>>);
+
+impl PendingDeletes {
+    /// Deletes a directory, and those that earlier calls have left. If that fails, the next call or the next start of
+    /// the daemon tries again.
+    async fn remove(&self, directory: PathBuf) -> Result<(), JoinError> {
+        let pending_deletes = self.clone();
+        let remove = move || {
+            let mut directories = std::mem::take(&mut *pending_deletes.0.lock());
+            directories.push(directory);
+            directories.retain(|path| !discard(path));
+            pending_deletes.0.lock().extend(directories);
+        };
+        tokio::task::spawn_blocking(remove).await
+    }
+}
+
+/// Returns the process IDs of the running supervisors.
+pub fn supervisors(containers: &Path) -> io::Result<Vec<u32>> {
+    let states = bundle::list(containers)?.into_iter().filter_map(|(directory, _)| directory.state().ok()?);
+    Ok(states.filter(|state| state.supervisor.is_alive().unwrap_or(false)).map(|state| state.supervisor.pid).collect())
+}

@@ -1,0 +1,456 @@
+//! NAT and forwarding between a node's containers and other hosts, with nftables.
+//!
+//! Outgoing traffic is masqueraded, and only replies come back in. This needs IP forwarding. If that was off before,
+//! the shared chain `FORWARD` gets the policy `drop`, as with Docker Engine. The host then forwards only the packets of
+//! containers, and those for which other programs add rules.
+//!
+//! Containers of Docker Engine on this machine have bridges of their own. As between the engine's own networks, only
+//! their published ports are reached.
+//!
+//! As a transparent proxy, the ingress connects to a container from the address of a remote client. The replies would
+//! leave this host, so a firewall mark routes them to the ingress. The kernel's socket match finds these packets.
+//!
+//! If nftables rules cannot be set, the host does not forward packets of containers. They reach the host and each
+//! other, and only the host has a route to them.
+
+use std::fs;
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::TryStreamExt;
+use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo};
+use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteScope, RouteType};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
+use rtnetlink::{IpVersion, RouteMessageBuilder};
+use shoal_network::kernel::{EEXIST, ESRCH, has_ipv6, ignore_errno, name_of_link, nft};
+use shoal_network::netlink_monitor::NetlinkMonitor;
+use shoal_protocol::subnet::Subnet;
+use tokio::time::{Instant, sleep_until};
+
+use super::{AddressPool, NODE_PREFIX, Network, bridge_name, firewall, table_name};
+
+/// The kernel's setting for forwarding packets between networks.
+const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
+
+/// Interval at which the rules are checked even without a change notification.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Number of the routing table for all packets.
+const MAIN_TABLE: u32 = 254;
+
+/// Number of the routing table for packets of the host itself. It is arbitrary, but the same for all nodes of a host.
+const HOST_ONLY_TABLE: u32 = 2377;
+
+/// Delay after a failure to set the rules.
+const RETRY_AFTER: Duration = Duration::from_secs(3);
+
+/// Firewall mark of replies to transparent sockets, and the number of their routing table. It is arbitrary, but the
+/// same for all nodes of a host.
+const REPLY_MARK: u32 = 2378;
+
+/// Whose packets the machine forwards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Forwarding {
+    /// Those of containers: the machine did not forward any before.
+    ContainersOnly,
+    /// Those that other programs allow.
+    Unrestricted,
+}
+
+/// The forwarding setting and the rules that were found on the host.
+struct HostState {
+    is_forwarding: bool,
+    forwarding: Forwarding,
+    has_own_rules: bool,
+    /// The bridges of Docker Engine.
+    docker_bridges: Vec<String>,
+    /// The commands that add what is missing in the chain `FORWARD`.
+    shared_rules: String,
+}
+
+impl Network {
+    /// Connects the containers to other networks if nftables rules can be set, and isolates them if not. Returns the
+    /// reason for isolating them.
+    pub(super) async fn set_up_nat(&self) -> io::Result<Option<String>> {
+        let mut forwarding = self.forwarding.lock().await;
+        let forwarded = async { self.forward(self.inspect_host(*forwarding).await?).await };
+        let Err(error) = forwarded.await.map(|now| *forwarding = Some(now)) else {
+            self.move_route(HOST_ONLY_TABLE, MAIN_TABLE).await?;
+            return Ok(firewall::find_problem().await);
+        };
+        let isolate = async {
+            let rule = self.handle.rule().add().v4().input_interface("lo".to_owned()).table_id(HOST_ONLY_TABLE);
+            ignore_errno(EEXIST, rule.priority(HOST_ONLY_TABLE).action(RuleAction::ToTable).execute().await)?;
+            self.move_route(MAIN_TABLE, HOST_ONLY_TABLE).await
+        };
+        let both = |other| {
+            format!("failed to isolate containers from other hosts with nftables ({error}) or routes ({other})")
+        };
+        isolate.await.map_err(|other| io::Error::other(both(other)))?;
+        Ok(Some(format!("containers of this node reach no other networks: {error}")))
+    }
+
+    /// Restores the rules whenever another program removes them, for example by reloading the firewall. Stops when the
+    /// network is dropped.
+    pub(crate) fn spawn_rule_repair(network: &Arc<Self>) {
+        let network = Arc::downgrade(network);
+        let mut rules = NetlinkMonitor::nftables();
+        let mut routing = NetlinkMonitor::routes();
+        tokio::spawn(async move {
+            let mut due = Instant::now() + CHECK_INTERVAL;
+            let mut is_healthy = true;
+            loop {
+                // A failed attempt causes notifications too, which must not trigger a retry at once.
+                let needs_check = tokio::select! {
+                    () = sleep_until(due) => true,
+                    () = rules.changed(), if is_healthy => true,
+                    () = routing.changed(), if is_healthy => !is_forwarding().unwrap_or(true),
+                };
+                let Some(network) = network.upgrade() else { return };
+                if needs_check {
+                    is_healthy = network.restore_rules().await;
+                    due = Instant::now() + if is_healthy { CHECK_INTERVAL } else { RETRY_AFTER };
+                }
+                // Adding the routing rule again is cheaper than checking for it.
+                if network.is_transparent.load(Ordering::Relaxed) && network.add_return_route().await.is_err() {
+                    due = due.min(Instant::now() + RETRY_AFTER);
+                }
+            }
+        });
+    }
+
+    /// Restores missing rules. Returns false if that failed.
+    async fn restore_rules(&self) -> bool {
+        let mut forwarding = self.forwarding.lock().await;
+        if forwarding.is_none() {
+            return true; // there have never been any
+        }
+        let failure = self.restore(&mut forwarding).await.err();
+        let failure =
+            failure.map(|error| format!("containers of this node may be cut off, or open to other machines: {error}"));
+        let is_healthy = failure.is_none();
+        let failure = if is_healthy { firewall::find_problem().await } else { failure };
+        if let Some(failure) = failure.as_ref().filter(|failure| self.egress_problem().as_ref() != Some(*failure)) {
+            tracing::warn!("{failure}");
+        }
+        self.set_egress_problem(failure);
+        is_healthy
+    }
+
+    async fn restore(&self, forwarding: &mut Option<Forwarding>) -> io::Result<()> {
+        let host = self.inspect_host(*forwarding).await?;
+        let faults = [
+            (!host.has_own_rules, "the packet rules of containers were removed"),
+            (!host.shared_rules.is_empty(), "the chain FORWARD refuses packets of containers"),
+            (!host.is_forwarding, "forwarding was turned off"),
+        ];
+        let faults: Vec<&str> = faults.iter().filter(|(is_there, _)| *is_there).map(|(_, fault)| *fault).collect();
+        if !faults.is_empty() {
+            let faults = faults.join(", ");
+            tracing::warn!("another program has cut off containers: {faults}; connecting them again");
+            *forwarding = Some(self.forward(host).await?);
+        }
+        Ok(())
+    }
+
+    /// Routes packets with [`REPLY_MARK`] to this host, whatever their destination. Idempotent, because other programs
+    /// may remove the route.
+    async fn add_return_route(&self) -> io::Result<()> {
+        let rule = self.handle.rule().add().v4().fw_mark(REPLY_MARK).table_id(REPLY_MARK).priority(REPLY_MARK);
+        ignore_errno(EEXIST, rule.action(RuleAction::ToTable).execute().await)?;
+        ignore_errno(EEXIST, self.handle.route().add(return_route()).execute().await)
+    }
+
+    /// Removes what [`Network::add_return_route`] has set up.
+    pub(super) async fn remove_return_route(&self) {
+        let rules = self.handle.rule().get(IpVersion::V4).execute().try_collect::<Vec<_>>().await.unwrap_or_default();
+        for rule in rules.into_iter().filter(|rule| rule.attributes.contains(&RuleAttribute::FwMark(REPLY_MARK))) {
+            let _ = self.handle.rule().del(rule).execute().await; // harmless if it stays
+        }
+        let _ = self.handle.route().del(return_route()).execute().await;
+    }
+
+    /// Removes the node's nftables rules.
+    pub(super) async fn remove_rules(&self) -> io::Result<()> {
+        *self.forwarding.lock().await = None;
+        self.is_transparent.store(false, Ordering::Relaxed);
+        nft(&delete_table(&table_name(self.node))).await.map(|_| ())
+    }
+
+    /// Reads the state of the host. `before` is the last known forwarding mode.
+    async fn inspect_host(&self, before: Option<Forwarding>) -> io::Result<HostState> {
+        let is_forwarding = is_forwarding()?;
+        let own = listing(nft(&format!("list table {} {}\n", family(), table_name(self.node))).await)?;
+        let chain = Chain::read(&listing(nft("list chain ip filter FORWARD\n").await)?);
+        let forwarding = match before {
+            _ if !is_forwarding => Forwarding::ContainersOnly,
+            Some(before) => before,
+            None if chain.drops && chain.has_ours => Forwarding::ContainersOnly,
+            None => Forwarding::Unrestricted,
+        };
+        let bridges = self.other_bridges().await?;
+        let shared_rules = shared_rules(&chain, is_forwarding, forwarding, &bridges);
+        let docker_bridges: Vec<String> = bridges.into_iter().filter(|name| is_docker_bridge(name)).collect();
+        let has_own_rules = own.contains("masquerade") && docker_bridges.iter().all(|name| own.contains(name));
+        Ok(HostState { is_forwarding, forwarding, has_own_rules, docker_bridges, shared_rules })
+    }
+
+    /// Sets the nftables rules, and only then turns on forwarding.
+    async fn forward(&self, host: HostState) -> io::Result<Forwarding> {
+        let rules = |extra_chain: &str| {
+            let table = table_name(self.node);
+            let bridge = bridge_name(self.node);
+            own_rules(&table, &bridge, self.subnet, extra_chain, &host.docker_bridges) + &host.shared_rules
+        };
+        let transparent = async {
+            nft(&rules(&reply_chain(&bridge_name(self.node)))).await?;
+            self.add_return_route().await
+        };
+        // The routing rule slows down every packet of the machine, so it is set only where it is of use.
+        let transparent = if self.has_host_ports { Some(transparent.await) } else { None };
+        if let Some(Err(error)) = &transparent {
+            tracing::warn!(%error, "failed to set up transparent proxying; tasks will not see client addresses on ports in host mode");
+        }
+        let is_transparent = matches!(transparent, Some(Ok(())));
+        if !is_transparent {
+            nft(&rules("")).await?;
+        }
+        self.is_transparent.store(is_transparent, Ordering::Relaxed);
+        if !host.is_forwarding {
+            fs::write(FORWARDING, "1")
+                .map_err(|error| io::Error::new(error.kind(), format!("failed to turn on {FORWARDING}: {error}")))?;
+        }
+        Ok(host.forwarding)
+    }
+
+    async fn other_bridges(&self) -> io::Result<Vec<String>> {
+        let is_bridge = |attribute: &LinkAttribute| match attribute {
+            LinkAttribute::LinkInfo(info) => info.contains(&LinkInfo::Kind(InfoKind::Bridge)),
+            _ => false,
+        };
+        let links = self.links().await?;
+        let bridges = links.iter().filter(|link| link.attributes.iter().any(is_bridge)).filter_map(name_of_link);
+        Ok(bridges.filter(|name| !name.starts_with("shl-")).map(str::to_owned).collect())
+    }
+
+    /// Moves the route to the containers from one routing table to another.
+    async fn move_route(&self, from: u32, to: u32) -> io::Result<()> {
+        let route = |table| {
+            RouteMessageBuilder::<Ipv4Addr>::new()
+                .destination_prefix(self.subnet.host(0), NODE_PREFIX)
+                .output_interface(self.bridge)
+                .pref_source(self.subnet.host(AddressPool::GATEWAY))
+                .scope(RouteScope::Link)
+                .protocol(RouteProtocol::Kernel)
+                .table_id(table)
+                .build()
+        };
+        ignore_errno(EEXIST, self.handle.route().add(route(to)).execute().await)?;
+        ignore_errno(ESRCH, self.handle.route().del(route(from)).execute().await)
+    }
+}
+
+/// Returns the route that delivers packets for any address locally.
+fn return_route() -> RouteMessage {
+    const LOOPBACK: u32 = 1;
+    let route = RouteMessageBuilder::<Ipv4Addr>::new().table_id(REPLY_MARK).output_interface(LOOPBACK);
+    route.kind(RouteType::Local).scope(RouteScope::Host).build()
+}
+
+/// Returns what `nft` has listed. It fails for rules that do not exist, which gives an empty text; its other failures
+/// show up when rules are set. A timeout says nothing about the rules, and stays an error.
+fn listing(listed: io::Result<String>) -> io::Result<String> {
+    listed.or_else(|error| if error.kind() == io::ErrorKind::TimedOut { Err(error) } else { Ok(String::new()) })
+}
+
+/// Returns whether the machine forwards packets between networks.
+fn is_forwarding() -> io::Result<bool> {
+    Ok(fs::read_to_string(FORWARDING)?.trim() != "0")
+}
+
+/// Returns the family of nftables rules that covers everything that this kernel forwards: `inet` needs IPv6.
+fn family() -> &'static str {
+    if has_ipv6() { "inet" } else { "ip" }
+}
+
+/// Returns the commands that remove a table, even if it does not exist. Earlier versions created it for IPv4 alone.
+fn delete_table(table: &str) -> String {
+    let families: &[&str] = if family() == "ip" { &["ip"] } else { &["ip", "inet"] };
+    families.iter().map(|family| format!("table {family} {table}\ndelete table {family} {table}\n")).collect()
+}
+
+/// Returns the chain that marks the replies of containers to the transparent sockets of the ingress.
+fn reply_chain(bridge: &str) -> String {
+    format!(
+        "chain answers {{ type filter hook prerouting priority -150; policy accept;\n\
+         iifname \"{bridge}\" socket transparent 1 meta mark set {REPLY_MARK} accept\n}}\n"
+    )
+}
+
+/// Returns true for the bridges of Docker Engine: the default ones, and those named after a network's short ID.
+fn is_docker_bridge(bridge: &str) -> bool {
+    let is_part = |part: &str| part.len() == 12 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
+    ["docker0", "docker_gwbridge"].contains(&bridge) || bridge.strip_prefix("br-").is_some_and(is_part)
+}
+
+/// Returns the commands that replace the node's own table.
+fn own_rules(table: &str, bridge: &str, subnet: Subnet, extra_chain: &str, docker_bridges: &[String]) -> String {
+    let before = delete_table(table);
+    let family = family();
+    // Docker Engine forwards its published ports by DNAT.
+    let to_docker: String = docker_bridges
+        .iter()
+        .map(|other| {
+            let pair = format!("iifname \"{bridge}\" oifname \"{other}\"");
+            format!("{pair} ct status dnat accept\n{pair} drop\n")
+        })
+        .collect();
+    format!(
+        "{before}table {family} {table} {{\n\
+         {extra_chain}chain postrouting {{ type nat hook postrouting priority 100; policy accept;\n\
+         ip saddr {subnet} oifname != \"{bridge}\" masquerade\n}}\n\
+         chain forward {{ type filter hook forward priority 0; policy accept;\n\
+         oifname \"{bridge}\" iifname != \"{bridge}\" ct state != {{ established, related }} drop\n{to_docker}}}\n}}\n"
+    )
+}
+
+/// What the chain `FORWARD` does with packets of containers. All programs of the machine share it.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Chain {
+    /// True if it drops what no rule accepts.
+    drops: bool,
+    /// Handle of the first rule that refuses all packets that come to it.
+    reject_all: Option<u32>,
+    /// True if it has the rules that accept packets of containers, with no such refusal before them.
+    has_ours: bool,
+}
+
+impl Chain {
+    /// Reads the chain as `nft` lists it with handles; an empty text means that there is none.
+    fn read(listed: &str) -> Self {
+        let mut chain = Self::default();
+        for line in listed.lines().map(str::trim) {
+            chain.drops |= line.ends_with("policy drop;");
+            chain.has_ours |= line.contains("\"shl-*\"") && chain.reject_all.is_none();
+            let Some((rule, handle)) = line.split_once(" # handle ") else { continue };
+            let words: Vec<&str> = rule.split(' ').collect();
+            let verdict = match &words[..] {
+                ["counter", "packets", _, "bytes", _, verdict @ ..] => verdict,
+                verdict => verdict,
+            };
+            if matches!(verdict, ["drop" | "reject", ..] | ["xt", "target", "\"REJECT\"", ..]) {
+                chain.reject_all = chain.reject_all.or(handle.parse().ok());
+            }
+        }
+        chain
+    }
+}
+
+/// Returns the commands that add to the chain `FORWARD` what is missing there.
+fn shared_rules(chain: &Chain, is_forwarding: bool, forwarding: Forwarding, bridges: &[String]) -> String {
+    let mut rules = String::new();
+    // If the rules are there, a changed policy is what the operator wants.
+    let is_closed = !is_forwarding || (forwarding == Forwarding::ContainersOnly && !chain.has_ours);
+    if is_closed {
+        rules += "table ip filter {\nchain FORWARD { type filter hook forward priority 0; policy drop; }\n}\n";
+        // The host does not forward packets within a bridge, but these rules apply to them if the kernel has
+        // `br_netfilter`.
+        for bridge in bridges {
+            rules += &format!("add rule ip filter FORWARD iifname \"{bridge}\" oifname \"{bridge}\" accept\n");
+        }
+    }
+    if (is_closed || chain.drops || chain.reject_all.is_some()) && !chain.has_ours {
+        // These come last, so that packets that other rules forbid stay forbidden. A rule that refuses all the rest is
+        // like a policy.
+        let command = chain.reject_all.map_or_else(
+            || "add rule ip filter FORWARD".to_owned(),
+            |handle| format!("insert rule ip filter FORWARD position {handle}"),
+        );
+        rules += &format!("{command} iifname \"shl-*\" accept\n{command} oifname \"shl-*\" accept\n");
+    }
+    rules
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bridges_of_the_engine_are_known_by_name() {
+        for (name, want) in [
+            ("docker0", true),
+            ("docker_gwbridge", true),
+            ("br-0123456789ab", true),
+            ("br-lan", false),
+            ("br0", false),
+            ("virbr0", false),
+            ("docker1", false),
+        ] {
+            assert_eq!(is_docker_bridge(name), want, "{name}");
+        }
+    }
+
+    #[test]
+    fn an_nft_timeout_is_not_an_empty_rule_set() {
+        assert_eq!(listing(Err(io::Error::other("nft: No such file or directory"))).unwrap(), "");
+        assert_eq!(listing(Err(io::ErrorKind::TimedOut.into())).unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[test]
+    fn others_keep_their_forwarding_and_their_rules() {
+        let chain = |policy: &str, rules: &[&str]| {
+            let numbered = (2..).zip(rules).map(|(handle, rule)| format!("\t\t{rule} # handle {handle}\n"));
+            let rules: String = numbered.collect();
+            format!(
+                "table ip filter {{\n\tchain FORWARD {{ # handle 1\n\t\ttype filter hook forward priority filter; policy {policy};\n{rules}\t}}\n}}\n"
+            )
+        };
+        let docker = "iifname \"docker0\" counter packets 0 bytes 0 accept";
+        let ours = ["iifname \"shl-*\" accept", "oifname \"shl-*\" accept"];
+        let drop = "drop";
+        let reject = "counter packets 7 bytes 9 reject with icmp type host-prohibited";
+        let last = Some("add rule ip filter FORWARD");
+        let before_3 = Some("insert rule ip filter FORWARD position 3");
+        use Forwarding::{ContainersOnly, Unrestricted};
+        for (name, chain, is_forwarding, forwarding, drops, accepts) in [
+            ("nobody forwards", String::new(), false, ContainersOnly, true, last),
+            ("a firewall without forwarding", chain("accept", &[]), false, ContainersOnly, true, last),
+            ("a router without a firewall", String::new(), true, Unrestricted, false, None),
+            ("a router with a firewall", chain("accept", &[docker]), true, Unrestricted, false, None),
+            ("Docker Engine", chain("drop", &[docker]), true, Unrestricted, false, last),
+            ("another node was first", chain("drop", &ours), true, Unrestricted, false, None),
+            ("another node is just about to forward", chain("drop", &ours), false, ContainersOnly, true, None),
+            (
+                "a firewall that ends with a refusal",
+                chain("accept", &[docker, reject]),
+                true,
+                Unrestricted,
+                false,
+                before_3,
+            ),
+            ("the same without a reason", chain("accept", &[docker, drop]), true, Unrestricted, false, before_3),
+            ("our rules before it", chain("accept", &[ours[0], ours[1], drop]), true, Unrestricted, false, None),
+            (
+                "our rules after it",
+                chain("drop", &[docker, drop, ours[0], ours[1]]),
+                true,
+                Unrestricted,
+                false,
+                before_3,
+            ),
+            ("a refusal of some", chain("accept", &["ip saddr 10.0.0.1 drop"]), true, Unrestricted, false, None),
+            ("a firewall was loaded later", chain("accept", &[docker]), true, ContainersOnly, true, last),
+            ("all rules were flushed", String::new(), true, ContainersOnly, true, last),
+            ("the operator changed the policy", chain("accept", &ours), true, ContainersOnly, false, None),
+        ] {
+            let rules = shared_rules(&Chain::read(&chain), is_forwarding, forwarding, &["br0".to_owned()]);
+            assert_eq!(rules.contains("policy drop"), drops, "{name}: {rules}");
+            assert_eq!(rules.contains("iifname \"br0\" oifname \"br0\" accept"), drops, "{name}: {rules}");
+            let accepted = rules.lines().find_map(|rule| rule.strip_suffix(" oifname \"shl-*\" accept"));
+            assert_eq!(accepted, accepts, "{name}: {rules}");
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! The acceptor of Paxos: a voter stores the proposals of the catalog lease's holder.
+
+use shoal_protocol::NodeId;
+use shoal_protocol::lease::LeaseId;
+use shoal_protocol::message::{Append, AppendError, Appended};
+use shoal_protocol::token::Role;
+
+use crate::core::outbox::{AfterPersist, Outbox};
+use crate::core::replication::replica::Replica;
+use crate::core::replication::sync_sessions::SyncSessions;
+use crate::lease::Leases;
+
+/// Stores a proposal of the node `from`, which has this role and may be this node. Returns the reply if the proposal is
+/// refused. Otherwise the reply follows when the proposal is on disk.
+pub(crate) fn append(
+    from: NodeId,
+    role: Role,
+    append: Append,
+    leases: &Leases,
+    replica: &mut Replica,
+    sessions: &mut SyncSessions,
+    outbox: &mut Outbox,
+) -> Option<Appended> {
+    let Append { voters, proposal } = append;
+    let ballot = proposal.ballot;
+    let may_store = role == Role::Manager && leases.may_append(voters, LeaseId::CATALOG, ballot.epoch);
+    let stored = if may_store { replica.append(proposal, outbox) } else { Err(AppendError::Fenced) };
+    match stored {
+        Ok(space) => {
+            outbox.persist_now(AfterPersist::Append { to: from, voters, ballot }, space);
+            None
+        }
+        Err(error) => {
+            if error == AppendError::Behind {
+                sessions.request(from);
+            }
+            Some(Appended { voters, ballot, result: Err(error) })
+        }
+    }
+}

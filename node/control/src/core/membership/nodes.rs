@@ -1,0 +1,272 @@
+//! The peer table: each node's connections, certificates, addresses and health.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use shoal_protocol::message::Absence;
+use shoal_protocol::token::{Role, RoleGrant};
+use shoal_protocol::{NodeId, Now, Time};
+
+use crate::core::event::Action;
+use crate::store::Store;
+use crate::topology::Topology;
+use crate::view::{self, Health, View};
+
+/// Upper bound on simultaneous probes for other nodes. Further requests are ignored, which counts as no information.
+const PROBES_MAX: usize = 64;
+
+/// What this node knows of the others without the replicated state. Includes its own certificate.
+#[derive(Debug)]
+pub struct Nodes {
+    me: NodeId,
+    view: View,
+    local_certificate: RoleGrant,
+    /// The connected nodes, with the certificates that they showed.
+    connected: BTreeMap<NodeId, RoleGrant>,
+    /// Those of them whose certificates are those of managers.
+    managers: BTreeSet<NodeId>,
+    /// The addresses at which nodes were last reached. Includes this node's own address.
+    addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
+    alive_since: BTreeMap<NodeId, Time>,
+    failed_since: BTreeMap<NodeId, Time>,
+    /// Probes made for other nodes, by their number here: the node that asked, and the number that it gave the probe.
+    probes: BTreeMap<u64, (NodeId, u64)>,
+    last_probe: u64,
+}
+
+impl Nodes {
+    /// Starts without connections. `local_certificate` is what this node's certificate proves.
+    pub(crate) fn new(
+        me: NodeId,
+        local_certificate: RoleGrant,
+        addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
+        now: Time,
+    ) -> Self {
+        Self {
+            me,
+            view: View::new(me, now),
+            local_certificate,
+            connected: BTreeMap::new(),
+            managers: BTreeSet::new(),
+            addresses,
+            alive_since: BTreeMap::from([(me, now)]),
+            failed_since: BTreeMap::new(),
+            probes: BTreeMap::new(),
+            last_probe: 0,
+        }
+    }
+
+    /// Returns the ID of this node.
+    pub(crate) fn me(&self) -> NodeId {
+        self.me
+    }
+
+    /// Returns the role and key generation in this node's certificate.
+    pub(crate) fn local_certificate(&self) -> RoleGrant {
+        self.local_certificate
+    }
+
+    /// Adopts a new certificate of this node.
+    pub(crate) fn set_local_certificate(&mut self, granted: RoleGrant) {
+        self.local_certificate = granted;
+    }
+
+    /// Returns the role and key generation in a node's certificate; `None` unless it is connected or this node itself.
+    pub(crate) fn certificate(&self, node: NodeId) -> Option<RoleGrant> {
+        if node == self.me { Some(self.local_certificate) } else { self.connected.get(&node).copied() }
+    }
+
+    /// Returns the connected nodes, with the role and key generation in their certificates.
+    pub fn connected(&self) -> &BTreeMap<NodeId, RoleGrant> {
+        &self.connected
+    }
+
+    /// Returns the connected nodes whose certificates are those of managers.
+    pub fn managers(&self) -> impl Iterator<Item = NodeId> {
+        self.managers.iter().copied()
+    }
+
+    /// Returns the members and their links.
+    pub fn topology(&self) -> &Topology {
+        self.view.topology()
+    }
+
+    /// Returns whether this node is a spoke of a star.
+    pub fn is_spoke(&self) -> bool {
+        self.view.is_spoke()
+    }
+
+    /// Returns the members that are not alive.
+    pub(crate) fn absent(&self) -> BTreeMap<NodeId, Absence> {
+        self.view.absent()
+    }
+
+    pub(crate) fn is_connected(&self, node: NodeId) -> bool {
+        self.connected.contains_key(&node)
+    }
+
+    /// Returns the health of a node. This node itself is always alive.
+    pub fn health(&self, node: NodeId) -> Health {
+        self.view.health(node)
+    }
+
+    pub(crate) fn is_alive(&self, node: NodeId) -> bool {
+        matches!(self.health(node), Health::Alive | Health::Suspect)
+    }
+
+    /// Returns the time since which a node has been alive without a failure. For this node, that is its start.
+    pub(crate) fn alive_since(&self, node: NodeId) -> Option<Time> {
+        self.alive_since.get(&node).copied()
+    }
+
+    /// Returns the time since which a node has failed or left.
+    pub(crate) fn gone_since(&self, node: NodeId) -> Option<Time> {
+        self.failed_since.get(&node).copied()
+    }
+
+    /// Returns whether this node hears a majority of the voters. Only then may it declare other nodes failed.
+    pub fn hears_majority(&self) -> bool {
+        self.view.reaches_majority()
+    }
+
+    /// Returns the nodes that other nodes reach and this one does not.
+    pub(crate) fn reached_by_others(&self) -> impl Iterator<Item = NodeId> {
+        self.view.reached_by_others()
+    }
+
+    /// Returns the number of suspected nodes that turned out to be alive, since the last call.
+    pub(crate) fn take_refuted(&mut self) -> u64 {
+        self.view.take_refuted()
+    }
+
+    pub(crate) fn connect(&mut self, node: NodeId, granted: RoleGrant, now: Time) {
+        self.connected.insert(node, granted);
+        match granted.role {
+            Role::Manager => self.managers.insert(node),
+            Role::Worker => self.managers.remove(&node),
+        };
+        self.view.handle_event(view::Event::Connected { node }, now);
+    }
+
+    pub(crate) fn disconnect(&mut self, node: NodeId, now: Time) {
+        self.connected.remove(&node);
+        self.managers.remove(&node);
+        self.view.handle_event(view::Event::Disconnected { node }, now);
+    }
+
+    /// Passes an event to the view, which judges the health of the nodes.
+    pub(crate) fn handle_view_event(&mut self, event: view::Event, now: Time) {
+        self.view.handle_event(event, now);
+    }
+
+    /// Runs the view's timer if it is due. Call this before any other event: from the delay, the view learns whether a
+    /// peer's silence may be caused by a stall of this node.
+    pub(crate) fn handle_timeout(&mut self, now: Time) {
+        if self.view.poll_timeout().is_some_and(|due| due <= now) {
+            self.view.handle_event(view::Event::Tick, now);
+        }
+    }
+
+    /// Returns the time at which [`Nodes::handle_timeout`] is due.
+    pub(crate) fn poll_timeout(&self) -> Option<Time> {
+        self.view.poll_timeout()
+    }
+
+    /// Returns the current time between two ticks, which is longer while nothing happens.
+    pub(crate) fn tick_period(&self, now: Time) -> Duration {
+        self.view.tick_period(now)
+    }
+
+    /// Returns the next action of the view.
+    pub(crate) fn poll_action(&mut self, now: Now) -> Option<view::Action> {
+        let action = self.view.poll_action()?;
+        if let view::Action::Health { node, health } = action {
+            match health {
+                Health::Alive => {
+                    self.alive_since.entry(node).or_insert(now.time);
+                    self.failed_since.remove(&node);
+                }
+                Health::Failed | Health::Left => {
+                    self.alive_since.remove(&node);
+                    self.failed_since.entry(node).or_insert(now.time);
+                }
+                Health::Unknown | Health::Suspect | Health::Restarting { .. } | Health::Incompatible => {}
+            }
+        }
+        Some(action)
+    }
+
+    /// Notes the address at which another node was just reached. Returns whether it changed.
+    pub(crate) fn learn_address(&mut self, node: NodeId, address: SocketAddr) -> bool {
+        // The latest address replaces earlier ones, so that a node that moved is not looked for at its old address.
+        let latest = BTreeSet::from([address]);
+        self.addresses.insert(node, latest.clone()) != Some(latest)
+    }
+
+    /// Notes the address of this node.
+    pub(crate) fn set_local_address(&mut self, address: SocketAddr) {
+        self.addresses.insert(self.me, BTreeSet::from([address]));
+    }
+
+    /// Returns the last known addresses of a node.
+    pub fn addresses_of(&self, node: NodeId) -> BTreeSet<SocketAddr> {
+        self.addresses.get(&node).cloned().unwrap_or_default()
+    }
+
+    /// Returns the address that a node reports of itself, or else one at which it was reached.
+    pub(crate) fn address_of(&self, node: NodeId, store: &Store) -> Option<SocketAddr> {
+        let reported = store.node_status(node).and_then(|status| status.address);
+        reported.or_else(|| self.addresses.get(&node)?.first().copied())
+    }
+
+    /// Starts an indirect probe for a peer that cannot reach `node`. A stalled node declines, as its result would be
+    /// unreliable.
+    pub(crate) fn probe_for(
+        &mut self,
+        asker: NodeId,
+        request: u64,
+        node: NodeId,
+        store: &Store,
+        now: Time,
+    ) -> Option<Action> {
+        if self.probes.len() >= PROBES_MAX || store.node(node).is_none() || !self.view.is_locally_healthy(now) {
+            return None;
+        }
+        // These probe IDs have the highest bit set, so they never collide with those of the view.
+        self.last_probe += 1;
+        let own = self.last_probe | 1 << 63;
+        self.probes.insert(own, (asker, request));
+        Some(Action::Probe { node, address: self.address_of(node, store), request: own })
+    }
+
+    /// Handles the result of a probe. If it was made for another node, returns that node and its number of the probe.
+    pub(crate) fn probed(&mut self, node: NodeId, request: u64, alive: bool, now: Time) -> Option<(NodeId, u64)> {
+        let asked = self.probes.remove(&request);
+        if asked.is_none() {
+            self.view.handle_event(view::Event::ProbeResult { node, request, alive }, now);
+        }
+        asked
+    }
+
+    /// Returns the nodes to connect to and those to refuse, according to the replicated state.
+    pub(super) fn peers_action(&self, store: &Store) -> Action {
+        let mut listed: BTreeSet<NodeId> = store.listed().collect();
+        if listed.is_empty() {
+            // No record of a manager has arrived yet, so this node uses the addresses that it got when it joined.
+            listed = self.addresses.keys().copied().collect();
+        }
+        listed.remove(&self.me);
+        let topology = self.topology();
+        let far: BTreeSet<NodeId> =
+            listed.iter().copied().filter(|node| !topology.are_linked(self.me, *node)).collect();
+        let known = listed.into_iter().map(|node| {
+            let reported = store.node_status(node).and_then(|status| status.address);
+            // A far node is dialled only once, while a client waits, so an earlier address must not be in the way.
+            let reached = self.addresses.get(&node).filter(|_| reported.is_none() || !far.contains(&node));
+            (node, reached.into_iter().flatten().copied().chain(reported).collect())
+        });
+        let known = known.collect();
+        Action::Peers { known, far, is_star: topology.is_star(), banned: store.banned().collect() }
+    }
+}

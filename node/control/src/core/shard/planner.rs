@@ -1,0 +1,304 @@
+//! Schedules the services of the shards whose leases this node holds: decides when to plan a service, and writes the
+//! result.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand::RngExt;
+use rand::rngs::StdRng;
+use shoal_protocol::lease::LeaseId;
+use shoal_protocol::record::SlotName;
+use shoal_protocol::settings::TASK_HISTORY_MAX;
+use shoal_protocol::spec::{Reservations, validate};
+use shoal_protocol::value::{Slot, TemplateRef};
+use shoal_protocol::write::{CredentialsChange, Write};
+use shoal_protocol::{Level, NodeId, Now, ServiceId, TaskId, Time};
+
+use super::writer::ShardWriter;
+use crate::core::leadership::Leadership;
+use crate::core::membership::nodes::Nodes;
+use crate::core::outbox::Outbox;
+use crate::core::replication::replica::Replica;
+use crate::core::telemetry::Notice;
+use crate::core::throttle::Throttle;
+use crate::orchestrator::{self, Desired, Input, Plan, VolumeSharers};
+use crate::scheduler::{Cluster, Node};
+use crate::store::Store;
+use crate::updater;
+use crate::view::Health;
+
+/// Interval at which a rollback is requested until it is carried out.
+const ROLLBACK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The services to plan, and what is remembered about them between two plans.
+#[derive(Debug)]
+pub(crate) struct Planner {
+    marked: BTreeSet<ServiceId>,
+    is_all_marked: bool,
+    /// The times at which services have to be planned even if no record changes.
+    deadlines: BTreeMap<ServiceId, Time>,
+    memory: BTreeMap<ServiceId, orchestrator::Observations>,
+    throttle: Throttle,
+    /// The cluster's rule for tasks with data, which is parsed once for all services that are due.
+    waits_for_data: bool,
+}
+
+/// The result of [`Planner::reconcile`].
+#[derive(Debug, Default)]
+pub(crate) struct Reconciled {
+    /// True if any record was written.
+    pub(crate) has_written: bool,
+    /// Rollbacks of failed updates. They have to be requested, as only the holder of the catalog lease writes services.
+    pub(crate) rollbacks: Vec<Write>,
+}
+
+impl Planner {
+    /// Starts with all services marked.
+    pub(crate) fn new() -> Self {
+        Self {
+            marked: BTreeSet::new(),
+            is_all_marked: true,
+            deadlines: BTreeMap::new(),
+            memory: BTreeMap::new(),
+            throttle: Throttle::default(),
+            waits_for_data: true,
+        }
+    }
+
+    /// Notes that the plan of a service may be out of date.
+    pub(crate) fn mark(&mut self, service: ServiceId) {
+        self.marked.insert(service);
+    }
+
+    /// Notes that the plans of all services may be out of date.
+    pub(crate) fn mark_all(&mut self) {
+        self.is_all_marked = true;
+    }
+
+    /// Returns the time at which the next service is due.
+    pub(crate) fn poll_timeout(&self) -> Option<Time> {
+        let is_marked = self.is_all_marked || !self.marked.is_empty();
+        let due = if is_marked { Some(Time(0)) } else { self.deadlines.values().min().copied() };
+        due.map(|due| due.max(self.throttle.until()))
+    }
+
+    /// Plans the services of this node's shards that are marked or due, and writes the plans.
+    pub(crate) fn reconcile(
+        &mut self,
+        leadership: &mut Leadership,
+        replica: &mut Replica,
+        nodes: &Nodes,
+        random: &mut StdRng,
+        outbox: &mut Outbox,
+        now: Now,
+    ) -> Reconciled {
+        let mut reconciled = Reconciled::default();
+        // Without a majority, this node may be partitioned and would treat unreachable nodes as dead. The services stay
+        // marked.
+        if !nodes.hears_majority() || now.time < self.throttle.until() {
+            return reconciled;
+        }
+        let store = replica.store();
+        let held = LeaseId::all()
+            .filter_map(|lease| Some((lease, leadership.writable_epoch(lease, store, now.time)?)))
+            .collect();
+        let services = self.take_due(store, &held, now.time);
+        if services.is_empty() {
+            return reconciled;
+        }
+        self.throttle.delay_after_scan(store.len(), now.time);
+        self.waits_for_data = store.waits_for_data();
+        let mut cluster = cluster(store, nodes);
+        for (service, epoch) in services {
+            let plan = self.plan(service, replica.is_service_gone(service), replica.store(), &mut cluster, random, now);
+            outbox.telemetry.counts.services_planned += 1;
+            let mut writer = ShardWriter::new(LeaseId::of_service(service), epoch, leadership, replica);
+            let writes = writer.write_plan(service, plan, outbox);
+            if writes > 0 {
+                reconciled.has_written = true;
+                outbox.telemetry.counts.plan_writes += writes as u64;
+                outbox.notify(Notice::Planned { service, epoch, writes });
+            }
+            let store = replica.store();
+            if store.slots(service).next().is_none() && store.service(service).is_none() {
+                self.forget(service);
+            }
+            if let Some(rollback) = rollback_request(store, service) {
+                reconciled.rollbacks.push(rollback);
+                self.deadlines.insert(service, now.time + ROLLBACK_RETRY_INTERVAL);
+            }
+        }
+        reconciled
+    }
+
+    /// Forgets a service that is gone with all of its tasks.
+    fn forget(&mut self, service: ServiceId) {
+        self.memory.remove(&service);
+        self.deadlines.remove(&service);
+    }
+
+    /// Returns the services that are marked or due, with the epoch of the lease under which they are planned. Removes
+    /// all marks. `held` are the leases that this node uses; other nodes plan the services of other shards.
+    fn take_due(&mut self, store: &Store, held: &BTreeMap<LeaseId, u64>, now: Time) -> Vec<(ServiceId, u64)> {
+        let mut services = std::mem::take(&mut self.marked);
+        services.extend(self.deadlines.extract_if(.., |_, at| *at <= now).map(|(service, _)| service));
+        if std::mem::take(&mut self.is_all_marked) && !held.is_empty() {
+            services.extend(store.services().map(|(service, _, _)| service));
+            // Removed services are planned until their last task is gone.
+            services.extend(store.all_slots().map(|(service, _, _)| service));
+        }
+        self.memory.retain(|service, _| held.contains_key(&LeaseId::of_service(*service)));
+        self.deadlines.retain(|service, _| held.contains_key(&LeaseId::of_service(*service)));
+        let mine = |service: ServiceId| Some((service, *held.get(&LeaseId::of_service(service))?));
+        services.into_iter().filter_map(mine).collect()
+    }
+
+    /// Decides what has to change for a service, which may be gone with some tasks left. `random` gives the IDs of new
+    /// tasks.
+    fn plan(
+        &mut self,
+        service: ServiceId,
+        is_gone: bool,
+        store: &Store,
+        cluster: &mut Cluster,
+        random: &mut StdRng,
+        now: Now,
+    ) -> Plan {
+        let progress = store.progress(service);
+        let desired = match store.service(service).map(|object| Desired::parse(object, progress)) {
+            Some(Ok(desired)) => Some(desired),
+            // The spec of this service cannot be read, so its tasks stay as they are. Other services are not affected.
+            Some(Err(_)) => return Plan::default(),
+            None if is_gone => None,
+            // The service's record has not arrived yet, or was written by another version.
+            None => return Plan::default(),
+        };
+        // Templates are compared by their content, so each task has its own here.
+        let with_templates =
+            |slot: &Slot| Slot { tasks: slot.tasks.iter().map(|task| store.with_template(service, task)).collect() };
+        let slots: BTreeMap<SlotName, Slot> =
+            store.slots(service).map(|(name, slot)| (name, with_templates(slot))).collect();
+        let report = |node, task| store.report(node, task);
+        // Without the cluster's settings, the history keeps as many tasks as any setting allows.
+        let history = store.cluster().map_or(TASK_HISTORY_MAX, |cluster| cluster.settings.task_history);
+        let desired = desired.as_ref();
+        let prepares = store.level() >= Level::PREPARED_SUCCESSORS;
+        let slots = &slots;
+        let report = &report;
+        let waits_for_data = self.waits_for_data;
+        let sharers = &VolumeSharers::find(service, store, cluster);
+        let input =
+            Input { service, desired, slots, report, progress, history, prepares, waits_for_data, sharers, now };
+        let memory = self.memory.entry(service).or_default();
+        let plan = orchestrator::reconcile(input, cluster, memory, &mut || TaskId(random.random()));
+        self.deadlines.extend(plan.wake.map(|wake| (service, wake)));
+        plan
+    }
+}
+
+/// Returns the nodes as the scheduler sees them, with the resources that tasks use.
+fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
+    let known = store.nodes().map(|(id, object, spec)| {
+        let status = store.node_status(id);
+        let health = nodes.health(id);
+        let node = Node {
+            ready: status.is_some() && nodes.is_alive(id),
+            suspect: matches!(health, Health::Suspect),
+            failed: health.is_gone(),
+            failed_since: failed_since(nodes, id),
+            joined: object.created,
+            ..Node::new(spec, status)
+        };
+        (id, node)
+    });
+    // Nothing is known about a node whose record cannot be read. It keeps its tasks and gets no new ones.
+    let unreadable = store.listed().filter(|id| store.node(*id).is_none()).map(|id| {
+        let failed = nodes.health(id).is_gone();
+        (id, Node { ready: false, failed, failed_since: failed_since(nodes, id), ..Node::default() })
+    });
+    let mut cluster = Cluster::new(known.chain(unreadable).collect());
+    let mut templates: BTreeMap<(ServiceId, &TemplateRef), Reservations> = BTreeMap::new();
+    for (service, _, slot) in store.all_slots() {
+        orchestrator::occupy(
+            &mut cluster,
+            service,
+            slot,
+            |node, task| store.report(node, task),
+            |task| {
+                let read = || {
+                    let template = store.template(service, task).and_then(|json| validate::read_template(json).ok());
+                    template.map(|template| Reservations::clone(&template.resources.reservations)).unwrap_or_default()
+                };
+                templates.entry((service, &task.template)).or_insert_with(read).clone()
+            },
+        );
+    }
+    cluster
+}
+
+/// Returns the time since which a node has been failed. `None` if it has not failed, or has left.
+fn failed_since(nodes: &Nodes, node: NodeId) -> Option<Time> {
+    nodes.gone_since(node).filter(|_| nodes.health(node) == Health::Failed)
+}
+
+/// Returns the write that rolls a service back if its update has failed.
+fn rollback_request(store: &Store, service: ServiceId) -> Option<Write> {
+    let object = store.service(service)?;
+    let is_wanted = updater::wants_rollback(store.progress(service)?, object.update_index(), object.rolled_back);
+    is_wanted.then(|| Write::UpdateService {
+        id: service,
+        version: object.index,
+        spec: String::new(),
+        rollback: true,
+        credentials: CredentialsChange::Keep,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_protocol::value::{NodeStatus, SCHEMA};
+    use shoal_protocol::write::WriteError;
+    use shoal_protocol::{Key, TaskState};
+
+    use super::*;
+    use crate::core::testing::{Answers, Disk, at, run, single_manager};
+    use crate::core::{Control, Event};
+
+    const ID: ServiceId = ServiceId(7);
+
+    fn write(control: &mut Control, disk: &mut Disk, write: Write, ms: u64) -> Answers {
+        control.handle_event(Event::Request { request: ms, write }, at(ms));
+        run(control, disk, ms, 1_000)
+    }
+
+    fn desired(control: &Control) -> Vec<TaskState> {
+        control.store().slots(ID).flat_map(|(_, slot)| &slot.tasks).map(|task| task.desired).collect()
+    }
+
+    #[test]
+    fn a_service_that_cannot_be_read_keeps_its_tasks_until_it_is_removed() {
+        let mut control = single_manager(NodeStatus::default());
+        let mut disk = Disk::default();
+        run(&mut control, &mut disk, 0, 4_000);
+        let spec = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"x"}}}"#.to_owned();
+        let create = Write::CreateService { id: ID, spec: spec.clone(), credentials: None };
+        assert!(matches!(write(&mut control, &mut disk, create, 4_000)[..], [(_, Ok(_))]));
+        assert_eq!(desired(&control), [TaskState::Running]);
+
+        let mut record = control.store().record(&Key::Service(ID)).unwrap();
+        record.schema = SCHEMA + 1;
+        record.stamp.seq += 1;
+        control.replica.store_mut().merge(&record);
+        run(&mut control, &mut disk, 5_000, 2_000);
+        assert_eq!(desired(&control), [TaskState::Running], "a newer version's service is nobody's to stop");
+        assert!(control.warnings()[0].contains(&format!("cannot read the record of service {ID}")));
+        let credentials = CredentialsChange::Keep;
+        let update = Write::UpdateService { id: ID, version: 1, spec, rollback: false, credentials };
+        let answers = write(&mut control, &mut disk, update, 7_000);
+        assert!(matches!(&answers[..], [(_, Err(WriteError::Precondition(_)))]), "{answers:?}");
+
+        let answers = write(&mut control, &mut disk, Write::RemoveService { id: ID }, 8_000);
+        assert!(matches!(answers[..], [(_, Ok(_))]), "{answers:?}");
+        assert!(desired(&control).iter().all(|desired| *desired == TaskState::Remove), "{:?}", desired(&control));
+    }
+}

@@ -1,0 +1,467 @@
+//! Reconfiguration of the voter set: the current voters agree on the next set with Paxos, then the next voters learn
+//! what the current ones granted.
+//!
+//! A voter that accepts the next set is *sealed*: it grants and acknowledges nothing more under the old set. Once a
+//! majority is sealed, the old set can decide nothing, and any majority of it knows every grant that still counts.
+//!
+//! As soon as one of the next voters knows those grants, the others can learn them from it alone. So the old set may
+//! lose its majority from then on.
+//!
+//! A voter that has lost its record of grants proposes a new set with the same members, and catches up like a new
+//! voter.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use shoal_protocol::lease::{Ballot, Grant, LeaseId, LeaseMessage, SetVersion, VoterSet};
+use shoal_protocol::{NodeId, Time};
+
+use super::disk_trust::DiskTrust;
+use super::{Action, Leases};
+
+/// Time that a proposer waits for a majority before it tries again with a higher ballot.
+const BALLOT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Backoff of a proposer that was outbid. It is multiplied by the proposer's position among the managers, from 1, so
+/// that two proposers do not outbid each other for ever.
+const OUTBID_BACKOFF: Duration = Duration::from_millis(300);
+
+/// Time that a sealed voter waits for the decision before it completes the proposal itself. It is multiplied by the
+/// voter's place in the set, from 1.
+const STUCK_AFTER: Duration = Duration::from_secs(2);
+
+/// Time after which a proposal without any vote is dropped. The catalog lease's holder proposes again if the change is
+/// still wanted.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time after which a node that has not merged the replicated state asks again, then also from nodes that answered
+/// meanwhile.
+const CATCH_UP_REPEAT: Duration = Duration::from_secs(2);
+
+/// An attempt to replace the current voters.
+#[derive(Debug)]
+struct Proposal {
+    ballot: Ballot,
+    value: VoterSet,
+    phase: Phase,
+    began: Time,
+    /// The time to try again with a higher ballot.
+    retry_at: Time,
+    /// True if this node proposes the set because it lost its record of grants, and no earlier ballot can have chosen
+    /// the set.
+    renews: bool,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Preparing(BTreeMap<NodeId, Option<(Ballot, VoterSet)>>),
+    Accepting(BTreeSet<NodeId>),
+}
+
+/// The progress of a new voter that may not grant leases yet.
+#[derive(Debug, Default)]
+struct Joining {
+    reports: BTreeMap<NodeId, Vec<Grant>>,
+    /// A current voter that has caught up already and so knows every grant of a majority of the previous voters.
+    sponsor: Option<NodeId>,
+    is_adopted: bool,
+    asked_to_catch_up: Option<Time>,
+}
+
+/// The state of a change of voters, as this node sees it.
+#[derive(Debug, Default)]
+pub(super) struct Reconfiguration {
+    proposal: Option<Proposal>,
+    /// The highest round of all ballots that this node has seen.
+    round: u64,
+    /// The time since which this voter has been sealed.
+    sealed_since: Option<Time>,
+    joining: Option<Joining>,
+}
+
+impl Reconfiguration {
+    /// Abandons any change in progress. The highest round is kept for later ballots.
+    pub(super) fn abandon(&mut self) {
+        *self = Self { round: self.round, ..Self::default() };
+    }
+}
+
+impl Leases {
+    /// Continues a change of voters that was not finished before the restart.
+    pub(super) fn resume_change(&mut self, now: Time) {
+        self.change.round = self.journal.state.promised.round;
+        self.change.sealed_since = self.is_sealed().then_some(now);
+        if self.voters().contains(self.me) && !self.is_ready() {
+            self.join(now);
+        }
+    }
+
+    /// Returns whether a change of voters is in progress, as far as this node knows.
+    pub fn is_changing_voters(&self) -> bool {
+        self.change.proposal.is_some() || self.is_sealed()
+    }
+
+    pub(super) fn is_sealed(&self) -> bool {
+        self.journal.state.accepted.is_some()
+    }
+
+    /// Proposes `members` as the next voters. Does nothing if they are the current ones or a proposal is in progress.
+    pub(super) fn propose(&mut self, members: Vec<NodeId>, now: Time) {
+        let value = self.voters().successor(members);
+        if self.voters().version == 0
+            || !value.is_valid()
+            || value.members == self.voters().members
+            || self.change.proposal.is_some()
+        {
+            return;
+        }
+        self.start_ballot(value, false, now, now);
+    }
+
+    pub(super) fn start_ballot(&mut self, value: VoterSet, renews: bool, began: Time, now: Time) {
+        self.change.round = self.change.round.saturating_add(1);
+        let ballot = Ballot { round: self.change.round, node: self.me };
+        let phase = Phase::Preparing(BTreeMap::new());
+        self.change.proposal = Some(Proposal { ballot, value, phase, began, retry_at: now + BALLOT_TIMEOUT, renews });
+        self.send_proposal();
+    }
+
+    /// Sends the message of the current phase to every voter that has not answered it.
+    fn send_proposal(&mut self) {
+        let Some(proposal) = &self.change.proposal else { return };
+        let version = self.voters().version;
+        let ballot = proposal.ballot;
+        let (message, missing): (_, Vec<NodeId>) = match &proposal.phase {
+            Phase::Preparing(promises) => {
+                let missing = self.voters().members.iter().filter(|voter| !promises.contains_key(voter));
+                (LeaseMessage::Prepare { version, ballot }, missing.copied().collect())
+            }
+            Phase::Accepting(accepted) => {
+                let missing = self.voters().members.iter().filter(|voter| !accepted.contains(voter));
+                let next = proposal.value.clone();
+                (LeaseMessage::Accept { version, ballot, next }, missing.copied().collect())
+            }
+        };
+        for voter in missing {
+            self.send(voter, message.clone());
+        }
+    }
+
+    /// Repeats messages that were not answered, and completes a proposal that its proposer left unfinished.
+    pub(super) fn tick_change(&mut self, now: Time) {
+        self.request_grants(now);
+        let Some(proposal) = &self.change.proposal else {
+            self.complete_if_stuck(now);
+            self.renew_voters(now);
+            return;
+        };
+        let has_votes = matches!(proposal.phase, Phase::Accepting(_)) || self.is_sealed();
+        if !has_votes && now.since(proposal.began) >= PROPOSAL_TIMEOUT {
+            self.change.proposal = None;
+        } else if proposal.retry_at <= now {
+            let value = proposal.value.clone();
+            let renews = proposal.renews;
+            let began = proposal.began;
+            self.start_ballot(value, renews, began, now);
+        } else {
+            self.send_proposal();
+        }
+    }
+
+    fn complete_if_stuck(&mut self, now: Time) {
+        let Some((_, value)) = self.journal.state.accepted.clone() else { return };
+        let position = self.voters().members.iter().position(|&voter| voter == self.me).unwrap_or_default();
+        let timeout = STUCK_AFTER * u32::try_from(position + 1).unwrap_or(u32::MAX);
+        if self.change.sealed_since.is_some_and(|since| now.since(since) >= timeout) {
+            self.start_ballot(value, false, now, now);
+        }
+    }
+
+    /// Returns whether this node may take part in choosing the successor of `version`. It has to know every grant under
+    /// that set, because the next voters rely on any majority of it.
+    fn is_acceptor(&mut self, from: NodeId, version: SetVersion) -> bool {
+        if version != self.voters().version {
+            self.send_voters(from);
+            return false;
+        }
+        self.is_ready()
+    }
+
+    fn reject_if_outbid(&mut self, from: NodeId, version: SetVersion, ballot: Ballot) -> bool {
+        let promised = self.journal.state.promised;
+        if ballot >= promised {
+            return false;
+        }
+        self.send_durably(from, LeaseMessage::Outbid { version, ballot: promised });
+        true
+    }
+
+    pub(super) fn on_prepare(&mut self, from: NodeId, version: SetVersion, ballot: Ballot) {
+        if !self.is_acceptor(from, version) || self.reject_if_outbid(from, version, ballot) {
+            return;
+        }
+        self.promise_ballot(ballot);
+        let accepted = self.journal.state.accepted.clone();
+        self.send_durably(from, LeaseMessage::Promise { version, ballot, accepted });
+    }
+
+    pub(super) fn on_accept(&mut self, from: NodeId, version: SetVersion, ballot: Ballot, next: VoterSet, now: Time) {
+        let is_successor = next.is_valid() && next.version == version.saturating_add(1);
+        if !self.is_acceptor(from, version) || !is_successor || next.previous != self.voters().members {
+            return;
+        }
+        if self.reject_if_outbid(from, version, ballot) {
+            return;
+        }
+        self.promise_ballot(ballot);
+        let accepted = Some((ballot, next));
+        if self.journal.state.accepted != accepted {
+            self.journal.state.accepted = accepted;
+            self.journal.mark_dirty();
+        }
+        self.change.sealed_since.get_or_insert(now);
+        self.send_durably(from, LeaseMessage::Accepted { version, ballot });
+    }
+
+    fn promise_ballot(&mut self, ballot: Ballot) {
+        self.change.round = self.change.round.max(ballot.round);
+        if self.journal.state.promised != ballot {
+            self.journal.state.promised = ballot;
+            self.journal.mark_dirty();
+        }
+    }
+
+    pub(super) fn on_promise(
+        &mut self,
+        from: NodeId,
+        version: SetVersion,
+        ballot: Ballot,
+        accepted: Option<(Ballot, VoterSet)>,
+        now: Time,
+    ) {
+        let voters = &self.journal.state.voters;
+        let is_valid =
+            accepted.as_ref().is_none_or(|(_, set)| set.is_valid() && set.version == version.saturating_add(1));
+        if version != voters.version || !voters.contains(from) || !is_valid {
+            return;
+        }
+        let Some(proposal) = self.change.proposal.as_mut().filter(|proposal| proposal.ballot == ballot) else { return };
+        let Phase::Preparing(promises) = &mut proposal.phase else { return };
+        promises.insert(from, accepted);
+        if promises.len() < voters.majority() {
+            return;
+        }
+        // The voters may already have chosen an earlier value, so that value has to be proposed again.
+        if let Some((_, value)) = promises.values().flatten().max_by_key(|(ballot, _)| *ballot) {
+            (proposal.value, proposal.renews) = (value.clone(), false);
+        }
+        proposal.phase = Phase::Accepting(BTreeSet::new());
+        proposal.retry_at = now + BALLOT_TIMEOUT;
+        self.send_proposal();
+    }
+
+    pub(super) fn on_accepted(&mut self, from: NodeId, version: SetVersion, ballot: Ballot, now: Time) {
+        let voters = &self.journal.state.voters;
+        if version != voters.version || !voters.contains(from) {
+            return;
+        }
+        let Some(proposal) = self.change.proposal.as_mut().filter(|proposal| proposal.ballot == ballot) else { return };
+        let Phase::Accepting(accepted) = &mut proposal.phase else { return };
+        accepted.insert(from);
+        if accepted.len() < voters.majority() {
+            return;
+        }
+        let decided = proposal.value.clone();
+        let renews = proposal.renews;
+        let concerned: BTreeSet<NodeId> =
+            decided.members.iter().chain(&decided.previous).chain(&self.candidate.eligible).copied().collect();
+        if renews && self.disk_trust == DiskTrust::RolledBack {
+            self.disk_trust = DiskTrust::Trusted;
+        }
+        self.learn_voters(decided.clone(), now);
+        let me = self.me;
+        for node in concerned.into_iter().filter(|&node| node != me) {
+            self.send(node, LeaseMessage::Decided(decided.clone()));
+        }
+    }
+
+    pub(super) fn on_outbid(&mut self, version: SetVersion, ballot: Ballot, now: Time) {
+        if version != self.voters().version {
+            return;
+        }
+        self.change.round = self.change.round.max(ballot.round);
+        let position = self.candidate.eligible.iter().position(|&node| node == self.me).unwrap_or_default();
+        let backoff = OUTBID_BACKOFF * u32::try_from(position + 1).unwrap_or(u32::MAX);
+        if let Some(proposal) = self.change.proposal.as_mut().filter(|proposal| proposal.ballot < ballot) {
+            proposal.retry_at = proposal.retry_at.min(now + backoff);
+        }
+    }
+
+    /// Brings this node and the sender of `theirs` to the same set of voters.
+    pub(super) fn on_stale_voters(&mut self, from: NodeId, theirs: VoterSet, now: Time) {
+        if theirs.version < self.voters().version {
+            self.send(from, LeaseMessage::Decided(self.voters().clone()));
+            self.request_grants_from(from);
+        } else if theirs.version == self.voters().version {
+            self.candidate.forget_voter(from);
+        } else {
+            self.learn_voters(theirs, now);
+        }
+    }
+
+    pub(super) fn send_voters(&mut self, to: NodeId) {
+        let current = self.voters().clone();
+        self.send(to, LeaseMessage::StaleVoters { current });
+    }
+
+    /// Adopts a decided set of voters if it is newer than the known one.
+    pub(super) fn learn_voters(&mut self, set: VoterSet, now: Time) {
+        if !set.is_valid() || set.version <= self.voters().version {
+            return;
+        }
+        if set.lineage() > self.voters().lineage() {
+            self.reset_for_lineage(now);
+        }
+        let state = &mut self.journal.state;
+        state.voters = set.clone();
+        (state.promised, state.accepted) = (Ballot::default(), None);
+        self.journal.mark_dirty();
+        self.change = Reconfiguration { round: 0, ..Reconfiguration::default() };
+        self.candidate.voters_changed(now);
+        self.push_action(Action::VotersChanged(set.clone()));
+        if set.contains(self.me) && matches!(self.disk_trust, DiskTrust::Trusted | DiskTrust::Unverified) {
+            self.join(now);
+        }
+    }
+
+    /// Drops all grants and claims, because the cluster was recovered from one manager's state. They belong to the old
+    /// lineage.
+    fn reset_for_lineage(&mut self, now: Time) {
+        self.drop_claims(now);
+        self.slots.clear();
+        self.journal.state.grants.clear();
+    }
+
+    fn join(&mut self, now: Time) {
+        self.change.joining = Some(Joining::default());
+        self.request_grants(now);
+    }
+
+    fn request_grants(&mut self, now: Time) {
+        let Some(joining) = &mut self.change.joining else { return };
+        let is_over = |at: Time| now.since(at) >= CATCH_UP_REPEAT;
+        if joining.sponsor.is_some() && joining.asked_to_catch_up.is_some_and(is_over) {
+            // The sponsor may be gone, so ask all nodes again, including the sponsor. The grants adopted from it stay
+            // valid.
+            *joining = Joining { is_adopted: joining.is_adopted, ..Joining::default() };
+        }
+        let Some(joining) = &self.change.joining else { return };
+        let voters = self.voters();
+        let known: BTreeSet<NodeId> = voters.previous.iter().chain(&voters.members).copied().collect();
+        let missing = |node: &NodeId| joining.sponsor.is_none() && !joining.reports.contains_key(node);
+        for node in known.into_iter().filter(missing).collect::<Vec<_>>() {
+            self.request_grants_from(node);
+        }
+        self.catch_up(now);
+    }
+
+    fn request_grants_from(&mut self, node: NodeId) {
+        let voters = self.voters();
+        let may_know = voters.previous.contains(&node) || (voters.contains(node) && node != self.me);
+        if self.change.joining.is_some() && may_know {
+            let version = voters.version - 1;
+            self.send(node, LeaseMessage::GrantsRequest { version });
+        }
+    }
+
+    /// Tells a next voter what this voter granted. It answers only once it can grant nothing more under the old set,
+    /// not even after a crash.
+    pub(super) fn on_grants_request(&mut self, from: NodeId, version: SetVersion, now: Time) {
+        let current = self.voters().version;
+        if current < version || (current == version && !self.is_sealed()) {
+            self.send_voters(from);
+        } else if self.disk_trust == DiskTrust::Trusted && self.journal.ready() >= version {
+            let grants = self.slots.iter().filter_map(|(&lease, slot)| slot.report(lease, now)).collect();
+            let is_complete = self.journal.ready() > version;
+            self.send_durably(from, LeaseMessage::Grants { version, is_complete, grants });
+        }
+    }
+
+    pub(super) fn on_grants(
+        &mut self,
+        from: NodeId,
+        version: SetVersion,
+        is_complete: bool,
+        grants: Vec<Grant>,
+        now: Time,
+    ) {
+        let voters = self.journal.state.voters.clone();
+        let may_know = voters.previous.contains(&from) || (is_complete && voters.contains(from));
+        if version.saturating_add(1) != voters.version || !may_know {
+            return;
+        }
+        let Some(joining) = self.change.joining.as_mut().filter(|joining| joining.sponsor.is_none()) else { return };
+        if is_complete {
+            // Grants that the sponsor gave under the new set do not matter here: they have a majority without this
+            // node.
+            (joining.sponsor, joining.asked_to_catch_up) = (Some(from), None);
+            joining.reports = BTreeMap::from([(from, grants)]);
+        } else {
+            joining.reports.entry(from).or_insert(grants);
+        }
+        let is_enough = is_complete || joining.reports.len() >= voters.previous_majority();
+        if !is_enough || joining.is_adopted {
+            self.catch_up(now);
+            return;
+        }
+        joining.is_adopted = true;
+        let reports: Vec<Grant> = joining.reports.values().flatten().copied().collect();
+        for lease in LeaseId::all() {
+            let of_lease: Vec<Grant> = reports.iter().filter(|grant| grant.lease == lease).copied().collect();
+            let slot = self.slots.entry(lease).or_default();
+            slot.adopt(&of_lease, now);
+            if let Some(granted) = slot.granted() {
+                self.journal.grant(lease, Some(granted));
+                self.candidate.observe_epoch(lease, granted.epoch);
+            }
+        }
+        self.journal.mark_dirty();
+        self.catch_up(now);
+    }
+
+    /// Requests a merge of the replicated state from a majority of the previous voters, or from one voter that has
+    /// caught up already. This node's own copy counts if it was a previous voter.
+    fn catch_up(&mut self, now: Time) {
+        let majority = self.voters().previous_majority();
+        let me = self.me;
+        let version = self.voters().version;
+        let Some(joining) = self.change.joining.as_mut().filter(|joining| joining.is_adopted) else { return };
+        if joining.asked_to_catch_up.is_some_and(|at| now.since(at) < CATCH_UP_REPEAT) {
+            return;
+        }
+        if joining.reports.is_empty() {
+            return; // no answer has arrived yet
+        }
+        joining.asked_to_catch_up = Some(now);
+        let reported = || joining.reports.keys().copied().filter(|&node| node != me).collect();
+        let (from, need) = match joining.sponsor {
+            Some(sponsor) => (vec![sponsor], 1),
+            None => (reported(), majority - usize::from(joining.reports.contains_key(&me))),
+        };
+        if need == 0 {
+            self.on_caught_up(version);
+        } else {
+            self.push_action(Action::CatchUp { version, from, need });
+        }
+    }
+
+    /// Makes this node a full voter, which takes effect once it is on disk.
+    pub(super) fn on_caught_up(&mut self, version: SetVersion) {
+        let is_adopted = self.change.joining.as_ref().is_some_and(|joining| joining.is_adopted);
+        if is_adopted && version == self.voters().version {
+            self.change.joining = None;
+            self.journal.state.ready = version;
+            self.journal.mark_dirty();
+        }
+    }
+}

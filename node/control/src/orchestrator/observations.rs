@@ -1,0 +1,127 @@
+//! The observations of a lease holder about one service since it took over. They are never stored, and losing them does
+//! no harm.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use shoal_protocol::record::SlotName;
+use shoal_protocol::value::Slot;
+use shoal_protocol::{NodeId, TaskId, Time};
+
+/// Number of recent failures of a service on a node that make the node a last resort. Source: SwarmKit, `maxFailures`.
+const FAILURES_MAX: usize = 5;
+
+/// Time for which a failure counts against a node. Source: SwarmKit, `monitorFailures`.
+const FAILURES_WINDOW: Duration = Duration::from_secs(5 * 60);
+
+/// Time for which a node that rejected a task of the service is a last resort. It is short, since a missing image may
+/// be loaded meanwhile.
+const REJECTION_WINDOW: Duration = Duration::from_secs(60);
+
+/// Upper bound on the restarts that are remembered for each slot.
+const RESTARTS_MAX: usize = 1_000;
+
+/// A holder's observations of one service. They are kept from plan to plan and dropped with the lease.
+#[derive(Debug, Clone, Default)]
+pub struct Observations {
+    /// Time at which each task was first seen running.
+    pub(super) running: BTreeMap<TaskId, Time>,
+    /// Time at which each task that should run was first seen to have ended.
+    pub(super) ended: BTreeMap<TaskId, Time>,
+    /// Times at which tasks of each slot were restarted, oldest first, and the service's index for which those tasks
+    /// were made. A new version starts with all its attempts.
+    restarts: BTreeMap<SlotName, (u64, Vec<Time>)>,
+    /// Number of times in a row that nodes rejected the task of each slot.
+    pub(super) rejections: BTreeMap<SlotName, u32>,
+    /// Times at which tasks of the service failed on each node, oldest first; at most [`FAILURES_MAX`].
+    failures: BTreeMap<NodeId, Vec<Time>>,
+    /// Time at which each node last rejected a task of the service.
+    rejected: BTreeMap<NodeId, Time>,
+    /// Service index that began the job run whose restarts are counted.
+    run: u64,
+    /// Service index of the update that `update_failures` belongs to.
+    update: u64,
+    /// Tasks of the present update that ended too early.
+    update_failures: BTreeSet<TaskId>,
+    update_failed_last: Option<TaskId>,
+}
+
+impl Observations {
+    pub(super) fn note_failure(&mut self, node: NodeId, now: Time) {
+        let failures = self.failures.entry(node).or_default();
+        failures.push(now);
+        if failures.len() > FAILURES_MAX {
+            failures.remove(0);
+        }
+    }
+
+    pub(super) fn note_rejection(&mut self, node: NodeId, now: Time) {
+        self.rejected.insert(node, now);
+    }
+
+    /// Returns the times at which tasks of a slot were restarted, counting only tasks made for `index`.
+    pub(super) fn restarts(&self, name: SlotName, index: u64) -> &[Time] {
+        self.restarts.get(&name).filter(|(of, _)| *of == index).map_or(&[], |(_, times)| times)
+    }
+
+    pub(super) fn note_restart(&mut self, name: SlotName, index: u64, now: Time) {
+        let (of, restarts) = self.restarts.entry(name).or_default();
+        if *of != index {
+            *of = index;
+            restarts.clear();
+        }
+        restarts.push(now);
+        if restarts.len() > RESTARTS_MAX {
+            restarts.remove(0);
+        }
+    }
+
+    /// Clears the restarts of earlier runs when a new run of a job begins.
+    pub(super) fn track_job_run(&mut self, index: u64) {
+        if self.run != index {
+            self.run = index;
+            self.restarts.clear();
+            self.rejections.clear();
+        }
+    }
+
+    pub(super) fn note_update_failure(&mut self, index: u64, task: TaskId) {
+        self.track_update(index);
+        self.update_failures.insert(task);
+        self.update_failed_last = Some(task);
+    }
+
+    /// Returns the number of tasks that ended too early during an update, and the last of them.
+    pub(super) fn update_failures(&mut self, index: u64) -> (usize, Option<TaskId>) {
+        self.track_update(index);
+        (self.update_failures.len(), self.update_failed_last)
+    }
+
+    fn track_update(&mut self, index: u64) {
+        if self.update != index {
+            self.update = index;
+            self.update_failures.clear();
+            self.update_failed_last = None;
+        }
+    }
+
+    /// Returns the nodes that should be used only as a last resort.
+    pub(super) fn nodes_to_avoid(&self, now: Time) -> BTreeSet<NodeId> {
+        let failed = self.failures.iter().filter(|(_, times)| {
+            times.len() >= FAILURES_MAX && times.first().is_some_and(|first| now.since(*first) < FAILURES_WINDOW)
+        });
+        let rejected = self.rejected.iter().filter(|(_, time)| now.since(**time) < REJECTION_WINDOW);
+        failed.map(|(&node, _)| node).chain(rejected.map(|(&node, _)| node)).collect()
+    }
+
+    /// Drops observations of tasks, slots and nodes that no longer exist.
+    pub(super) fn prune(&mut self, slots: &BTreeMap<SlotName, Slot>, is_node: impl Fn(NodeId) -> bool) {
+        let tasks: BTreeSet<TaskId> = slots.values().flat_map(|slot| slot.tasks.iter()).map(|task| task.id).collect();
+        self.running.retain(|task, _| tasks.contains(task));
+        self.ended.retain(|task, _| tasks.contains(task));
+        self.restarts.retain(|name, _| slots.contains_key(name));
+        self.rejections.retain(|name, _| slots.contains_key(name));
+        self.failures.retain(|node, _| is_node(*node));
+        self.rejected.retain(|node, _| is_node(*node));
+    }
+}

@@ -1,0 +1,210 @@
+//! Applies a rolling update to slots: determines the phase of each slot for the updater, and replaces the tasks of the
+//! slots that it picks.
+
+use std::collections::BTreeSet;
+
+use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::{RestartCondition, UpdateOrder};
+use shoal_protocol::value::{Slot, SlotTask};
+use shoal_protocol::{NodeId, TaskId, TaskState};
+
+use super::Reconciler;
+use crate::orchestrator::slot::{self, head, should_run};
+use crate::orchestrator::template_of;
+use crate::scheduler::TaskResources;
+use crate::updater::{self, Change, Phase};
+
+impl Reconciler<'_, '_> {
+    /// Takes the next step of the service's update.
+    pub(super) fn update(&mut self) {
+        let mut phases: Vec<(SlotName, Phase)> = self
+            .slots
+            .iter()
+            .filter(|(_, slot)| slot::is_live(slot))
+            .map(|(&name, slot)| (name, self.phase(name, slot)))
+            .collect();
+        if phases.iter().any(|(_, phase)| *phase == Phase::Unplaced) {
+            self.mark_irreplaceable_tasks(&mut phases);
+        }
+        let refusal = self.refusal(&phases);
+        let (failures, failed) = self.observations.update_failures(self.desired.update);
+        let failed = failed.map(|id| (id, self.error_of_task(id)));
+        let step = updater::step(&updater::Input {
+            policy: &self.policy,
+            rolls_back: self.desired.rolled_back,
+            index: self.desired.update,
+            change: match self.restart_policy().condition {
+                _ if !self.desired.has_new_tasks => Change::Other,
+                RestartCondition::Any => Change::Tasks,
+                RestartCondition::None | RestartCondition::OnFailure => Change::OneOffTasks,
+            },
+            progress: self.progress.as_ref(),
+            slots: &phases,
+            failures,
+            failed: failed.as_ref().map(|(id, error)| (*id, error.as_str())),
+            refusal: refusal.as_deref(),
+            now: self.input.now,
+        });
+        if let Some(wake) = step.wake {
+            self.wake_at(wake);
+        }
+        for name in step.start {
+            self.with_slot(name, Self::start_update);
+            // A slot whose new task finds no node does not delay the update: the next slot has its turn.
+            let phase = self.slots.get(&name).map(|slot| self.phase(name, slot));
+            self.needs_another_round |= matches!(phase, Some(Phase::Settled | Phase::Unplaced));
+        }
+        if let Some(progress) = step.progress {
+            self.progress = progress;
+        }
+    }
+
+    fn error_of_task(&self, id: TaskId) -> String {
+        let task = self.input.slots.values().flat_map(|slot| &slot.tasks).find(|task| task.id == id);
+        task.map(|task| self.error_of(task)).unwrap_or_default()
+    }
+
+    fn phase(&self, name: SlotName, slot: &Slot) -> Phase {
+        if self.waits_for_node(slot) {
+            return Phase::Settled; // it is updated once its node is back or given up
+        }
+        let Some(position) = head(slot) else {
+            return if self.is_finished(slot) || !self.is_stopping(slot) { Phase::Settled } else { Phase::Replacing };
+        };
+        let task = &slot.tasks[position];
+        let state = self.state(task);
+        if self.node_takes_no_tasks(name) {
+            return Phase::Settled; // it is updated once its node takes tasks again
+        }
+        if !self.desired.matches(task) {
+            let running = state == Some(TaskState::Running);
+            let was_refused = self.rejected_task(slot).is_some();
+            return Phase::Dirty { running, successor_fits: true, was_refused };
+        }
+        let is_first = slot.tasks.iter().filter(|task| task.desired != TaskState::Remove).count() == 1;
+        match state {
+            // The task could not be prepared, and its predecessor keeps running.
+            Some(state) if state.is_terminal() && slot::is_held_back(task) => Phase::Unplaced,
+            Some(state) if state.is_terminal() => Phase::Settled,
+            Some(TaskState::Running) => {
+                let since = self.observations.running.get(&task.id).copied().unwrap_or(self.input.now.time);
+                Phase::Running { since, updated: self.desired.is_updated(task) }
+            }
+            // The first task of a slot replaces nothing, so the update need not wait for it.
+            Some(_) | None if is_first => Phase::Settled,
+            Some(_) | None if task.node.is_some() => Phase::Replacing,
+            Some(_) | None if self.replaces_old_version(slot, position) => Phase::Unplaced,
+            // The task was without a node before the update too, so the update need not wait for it.
+            Some(_) | None => Phase::Settled,
+        }
+    }
+
+    /// Returns the reason why the new task of an updated slot has no node, or why the last attempt to prepare it
+    /// failed.
+    fn refusal(&self, phases: &[(SlotName, Phase)]) -> Option<String> {
+        if let Some((name, _)) = phases.iter().find(|(_, phase)| *phase == Phase::Unplaced) {
+            let slot = self.slots.get(name)?;
+            let task = &slot.tasks[head(slot)?];
+            return Some(if task.node.is_some() { self.error_of(task) } else { task.note.clone() });
+        }
+        let waits = |phase: &Phase| matches!(phase, Phase::Dirty { .. } | Phase::Replacing);
+        let slots = phases.iter().filter(|(_, phase)| waits(phase)).filter_map(|(name, _)| self.slots.get(name));
+        slots.filter_map(|slot| self.rejected_task(slot)).map(|task| task.note.clone()).next()
+    }
+
+    /// Returns a past task of a slot that belongs to the update and could not be prepared.
+    fn rejected_task<'s>(&self, slot: &'s Slot) -> Option<&'s SlotTask> {
+        let is_refused = |task: &&SlotTask| !should_run(task) && task.last_seen == Some(TaskState::Rejected);
+        slot.tasks.iter().filter(is_refused).find(|task| self.desired.is_updated(task))
+    }
+
+    /// Marks the running tasks whose successor would not fit, so that the update keeps them. Called while a slot is
+    /// unplaced: the update continues, but stops no task that it cannot replace. So a version that fits nowhere costs
+    /// one batch.
+    fn mark_irreplaceable_tasks(&mut self, phases: &mut [(SlotName, Phase)]) {
+        let is_ending = |task: &&SlotTask| !should_run(task) && !self.runs_nowhere(task);
+        let ending = self.slots.values().flat_map(|slot| &slot.tasks).filter(is_ending);
+        // The resources of a stopping task are reserved for its own successor.
+        let mut reserved: BTreeSet<NodeId> = ending.filter_map(|task| task.node).collect();
+        for (name, phase) in phases {
+            if let Phase::Dirty { running: true, successor_fits, .. } = phase {
+                let task = self.slots.get(name).and_then(|slot| Some(slot.tasks[head(slot)?].clone()));
+                let node = task.filter(|task| self.successor_fits(task)).and_then(|task| task.node);
+                *successor_fits = node.is_some_and(|node| reserved.insert(node));
+            }
+        }
+    }
+
+    /// Returns whether the node of a running task would take the task's successor.
+    fn successor_fits(&mut self, task: &SlotTask) -> bool {
+        let (Some(node), Some(template)) = (task.node, template_of(task)) else { return false };
+        let reservations = &template.resources.reservations;
+        let resources = TaskResources { reservations, ports: &task.ports, generic: &task.generic };
+        if self.policy.order == UpdateOrder::StartFirst {
+            return self.request.refusal(node, self.cluster).is_none();
+        }
+        self.cluster.vacate(node, self.input.service, resources);
+        let successor_fits = self.request.refusal(node, self.cluster).is_none();
+        self.cluster.occupy(node, self.input.service, resources);
+        successor_fits
+    }
+
+    /// Returns whether a task replaces one that an update ended or is about to end, rather than one that failed or lost
+    /// its node.
+    fn replaces_old_version(&self, slot: &Slot, position: usize) -> bool {
+        slot.tasks.get(position + 1).is_some_and(|predecessor| {
+            predecessor.note.is_empty()
+                && !predecessor.last_seen.is_some_and(TaskState::is_terminal)
+                && !self.is_abandoned(predecessor)
+        })
+    }
+
+    fn start_update(&mut self, name: SlotName, slot: &mut Slot) {
+        if self.keep_up_to_date_task(slot) {
+            return;
+        }
+        let stops_first = self.policy.order != UpdateOrder::StartFirst || self.stops_first(slot);
+        if !stops_first || (self.prepares && slot.current().any(|task| self.keeps_running(task))) {
+            self.keep_one(slot);
+            self.add_task(name, slot, stops_first);
+            return;
+        }
+        for task in slot.tasks.iter_mut().filter(|task| should_run(task)) {
+            self.shut_down(task, None, "");
+        }
+        if !self.is_stopping(slot) {
+            self.add_task(name, slot, stops_first);
+        }
+    }
+
+    /// If a serving task already runs the desired version, keeps it and ends all others. This happens when an update is
+    /// rolled back before it replaced the task. Returns whether there was such a task.
+    fn keep_up_to_date_task(&mut self, slot: &mut Slot) -> bool {
+        let is_wanted = |task: &SlotTask| self.serves(task) && self.desired.matches(task);
+        let Some(kept) = slot.tasks.iter().position(is_wanted) else { return false };
+        self.stop_others(slot, Some(kept));
+        true
+    }
+
+    pub(super) fn serves(&self, task: &SlotTask) -> bool {
+        let runs = self.state(task) == Some(TaskState::Running) && !self.is_abandoned(task);
+        should_run(task) && runs && self.eviction_reason(task).is_none()
+    }
+
+    /// Stops all tasks except one running task, which continues until the next one runs or is ready. Overlapping
+    /// updates would otherwise accumulate tasks.
+    fn keep_one(&mut self, slot: &mut Slot) {
+        let kept =
+            slot.tasks.iter().position(|task| should_run(task) && (self.serves(task) || self.keeps_running(task)));
+        self.stop_others(slot, kept);
+    }
+
+    fn stop_others(&mut self, slot: &mut Slot, kept: Option<usize>) {
+        for (position, task) in slot.tasks.iter_mut().enumerate() {
+            if Some(position) != kept && should_run(task) {
+                let state = self.state(task);
+                self.shut_down(task, state, "");
+            }
+        }
+    }
+}

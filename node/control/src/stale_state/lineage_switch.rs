@@ -1,0 +1,240 @@
+//! Switches this node to a new lineage, after the cluster was recovered from one manager's state without this node.
+//!
+//! Two lineages are never merged. Records that managers write have the number of their lineage. A node refuses records
+//! of an older lineage. It also refuses those of a newer one until it has the record that says where that lineage
+//! begins. From then on they replace this node's records one by one, so no task stops that both lineages want. Once the
+//! new state is complete, the node drops all other records of the old lineage and tells operators which changes the new
+//! one does not have.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use shoal_protocol::catalog::{Position, Proposal};
+use shoal_protocol::lineage::Lineage;
+use shoal_protocol::record::Record;
+use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::value::{NodeObject, Value};
+use shoal_protocol::{Key, Now, WallTime};
+use tracing::warn;
+
+use crate::store::Store;
+use crate::store::key_kinds::has_lineage;
+
+/// Upper bound on the lost changes that a node remembers.
+const LOST_CHANGES_MAX: usize = 1024;
+
+/// Upper bound on the names in one message.
+const LISTED_NAMES_MAX: usize = 32;
+
+/// Time for which operators are told about lost changes.
+const WARNING_RETENTION: Duration = Duration::from_secs(30 * 86_400);
+
+/// Changes of a former lineage that this node had and the current lineage lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct LostChanges {
+    /// The time at which the cluster was recovered.
+    recovered: WallTime,
+    /// The time at which the list was complete; `None` while this node still takes over the new state.
+    noticed: Option<WallTime>,
+    /// The name of each object, with the hash of its record; `None` instead of the hash if the object was removed.
+    objects: BTreeMap<Key, (String, Option<u128>)>,
+}
+
+impl LostChanges {
+    /// Returns the message for operators, or `None` if nothing was lost.
+    fn describe(&self) -> Option<String> {
+        self.noticed.filter(|_| !self.objects.is_empty())?;
+        let name = |(key, (name, hash)): (&Key, &(String, Option<u128>))| {
+            let kind = kind_of(key).unwrap_or_default();
+            let what = if hash.is_some() { "" } else { "the removal of " };
+            format!("{what}{kind} {name}")
+        };
+        let mut names: Vec<String> = self.objects.iter().take(LISTED_NAMES_MAX).map(name).collect();
+        if self.objects.len() > LISTED_NAMES_MAX {
+            names.push(format!("{} more", self.objects.len() - LISTED_NAMES_MAX));
+        }
+        Some(format!(
+            "the cluster was recovered at {} without these changes that this node had: {}; write them again if they \
+             are still wanted",
+            self.recovered,
+            names.join(", ")
+        ))
+    }
+}
+
+fn kind_of(key: &Key) -> Option<&'static str> {
+    match key {
+        Key::Service(_) => Some("service"),
+        Key::Node(_) => Some("node"),
+        Key::Object(kind, _) => Some(kind.name()),
+        Key::Cluster => Some("settings of"),
+        _ => None,
+    }
+}
+
+/// What to do with a manager's record, judging by its lineage.
+#[derive(Debug)]
+pub(crate) enum LineageCheck {
+    /// The record belongs to this node's lineage, or to none.
+    Accept,
+    /// The record belongs to another lineage.
+    Reject,
+    /// The record starts this newer lineage. The node switches to it and accepts the record.
+    Switch(Lineage),
+}
+
+/// Compares the lineage of a record with that of the store.
+pub(crate) fn check(record: &Record, store: &Store) -> LineageCheck {
+    let is_newer = record.stamp.lineage > store.lineage_id();
+    // The voters of a newer lineage count only after the switch.
+    if record.key == Key::Voters && is_newer {
+        return LineageCheck::Reject;
+    }
+    if !has_lineage(&record.key) || record.stamp.lineage == store.lineage_id() {
+        return LineageCheck::Accept;
+    }
+    match Value::from_record(record) {
+        Ok(Some(Value::Lineage(lineage))) if record.key == Key::Lineage && is_newer => LineageCheck::Switch(lineage),
+        _ => LineageCheck::Reject,
+    }
+}
+
+/// The progress of this node's last switch to a newer lineage.
+#[derive(Debug)]
+pub(crate) struct LineageSwitch {
+    lost_changes: Option<LostChanges>,
+}
+
+impl LineageSwitch {
+    /// Continues with the lost changes that are on disk.
+    pub(crate) fn new(lost_changes: Option<LostChanges>) -> Self {
+        Self { lost_changes }
+    }
+
+    /// Begins to take over the state of a newer lineage.
+    pub(crate) fn begin(&mut self, lineage: &Lineage, store: &Store, pending: Option<&Proposal>) {
+        let shared = lineage.last_common_index(store.lineage());
+        // What an earlier recovery lost is still lost.
+        let mut objects = self.lost_changes.take().map(|lost| lost.objects).unwrap_or_default();
+        objects.extend(written_after(store, pending, shared));
+        while objects.len() > LOST_CHANGES_MAX {
+            objects.pop_last();
+        }
+        let lost = LostChanges { recovered: lineage.since, noticed: None, objects };
+        warn!(from = %lineage.from, recovered = %lineage.since, "cluster was recovered from another node's state; switching to that state");
+        self.lost_changes = Some(lost);
+    }
+
+    /// Drops what is left of the former lineage, if this node now has everything that a manager of the new lineage had
+    /// up to `applied`. Returns the dropped keys if that ended the switch.
+    pub(crate) fn finish(&mut self, store: &mut Store, applied: Position, now: Now) -> Option<Vec<Key>> {
+        let lineage = store.lineage_id();
+        if applied.stamp.lineage != lineage || self.lost_changes.as_ref().is_none_or(|lost| lost.noticed.is_some()) {
+            return None;
+        }
+        let is_former = |key: &&Key| has_lineage(key) && store.stamp(key).is_some_and(|stamp| stamp.lineage < lineage);
+        let former: Vec<Key> = store.keys().filter(is_former).copied().collect();
+        former.iter().for_each(|key| store.forget(key));
+        if let Some(mut lost) = self.lost_changes.take() {
+            lost.noticed = Some(now.wall);
+            lost.objects.retain(|key, (name, hash)| {
+                let local = store.record(key).filter(|record| record.body.is_some());
+                if let (None, Some((_, present))) = (&hash, index_and_name(store, key)) {
+                    *name = present;
+                }
+                local.map(|record| content_hash(&record)) != *hash
+            });
+            if let Some(what) = lost.describe() {
+                warn!("{what}");
+            }
+            self.lost_changes = Some(lost);
+        }
+        Some(former)
+    }
+
+    /// Returns the changes of former lineages that were lost, to be kept when the cluster is recovered from this node.
+    pub(crate) fn lost_changes(&self) -> Option<&LostChanges> {
+        self.lost_changes.as_ref()
+    }
+
+    /// Returns the message for operators about changes of a former lineage that were lost.
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.lost_changes.as_ref()?.describe()
+    }
+
+    /// Forgets the lost changes after [`WARNING_RETENTION`]. Returns whether it did.
+    pub(crate) fn expire(&mut self, now: WallTime) -> bool {
+        let expiry =
+            |at: WallTime| at.0.saturating_add(u64::try_from(WARNING_RETENTION.as_nanos()).unwrap_or(u64::MAX));
+        let is_expired = self.lost_changes.as_ref().and_then(|lost| lost.noticed).is_some_and(|at| expiry(at) <= now.0);
+        if is_expired {
+            self.lost_changes = Some(LostChanges { noticed: Some(now), ..LostChanges::default() });
+        }
+        is_expired
+    }
+}
+
+/// Returns the objects that were written after an index of the catalog, and all removals. Includes the proposal
+/// that this node stores as a voter, as that may have been acknowledged.
+fn written_after(store: &Store, pending: Option<&Proposal>, index: u64) -> BTreeMap<Key, (String, Option<u128>)> {
+    let is_newer = |key: &&Key| {
+        let index_of = index_and_name(store, key);
+        store.is_removed(key) || index_of.is_some_and(|(of, _)| of > index)
+    };
+    let pending = pending.into_iter().flat_map(|proposal| &proposal.records).cloned();
+    let records = store.keys().filter(is_newer).filter_map(|key| store.record(key)).chain(pending);
+    let objects = records.filter(|record| kind_of(&record.key).is_some()).take(LOST_CHANGES_MAX).map(|record| {
+        let hash = record.body.is_some().then(|| content_hash(&record));
+        let name = index_and_name(store, &record.key).map(|(_, name)| name).or_else(|| name_in(&record));
+        (record.key, (name.unwrap_or_default(), hash))
+    });
+    objects.collect()
+}
+
+fn index_and_name(store: &Store, key: &Key) -> Option<(u64, String)> {
+    match *key {
+        Key::Service(id) => Some((store.service(id)?.index, store.service_spec(id)?.name.clone())),
+        Key::Object(kind, id) => store.object(kind, id).map(|head| (head.index, head.name.clone())),
+        Key::Cluster => store.cluster().map(|cluster| (cluster.index, "the cluster".to_owned())),
+        Key::Node(id) => Some((store.node(id)?.index, store.hostname_or_id(id))),
+        _ => None,
+    }
+}
+
+/// Describes the change of one object for users; `None` for records that have no name for users.
+pub(crate) fn describe(record: &Record) -> Option<String> {
+    let kind = kind_of(&record.key)?;
+    match &record.body {
+        Some(_) => Some(format!("{kind} {}", name_in(record).unwrap_or_default())),
+        None => Some(format!("the removal of a {kind}")),
+    }
+}
+
+/// Returns the name of an object from its record, without the replicated state.
+fn name_in(record: &Record) -> Option<String> {
+    match Value::from_record(record).ok()?? {
+        Value::Service(service) => ServiceSpec::read(&service.spec).ok().map(|spec| spec.name),
+        Value::Object(object) => Some(object.head.name),
+        Value::Node(_) => {
+            if let Key::Node(id) = record.key {
+                Some(id.to_string())
+            } else {
+                None
+            }
+        }
+        Value::Cluster(_) => Some("the cluster".to_owned()),
+        _ => None,
+    }
+}
+
+/// Returns a hash of a record's content that does not depend on its author or stamp, nor on the index of a node, which
+/// every new lineage changes.
+fn content_hash(record: &Record) -> u128 {
+    let (stamp, author) = Default::default();
+    let body = match Value::from_record(record) {
+        Ok(Some(Value::Node(node))) => Value::Node(NodeObject { index: 0, ..node }).encode().ok(),
+        _ => record.body.clone(),
+    };
+    Record { stamp, author, body, ..record.clone() }.hash()
+}

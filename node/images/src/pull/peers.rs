@@ -1,0 +1,263 @@
+//! Peer-to-peer exchange of layers, so that a cluster downloads each layer from its registry once.
+//!
+//! A node requests a layer by its diff ID, which it takes from the image's configuration. That always comes from the
+//! registry, so a node that may not pull an image gets none of its layers, and a peer cannot substitute other content.
+//! A layer that is still downloading is forwarded as it arrives.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read, Seek};
+use std::os::unix::fs::FileExt;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::stream::{self, StreamExt};
+use shoal_control::quota::Limits;
+use shoal_network::fair_semaphore::FairSemaphore;
+use shoal_protocol::NodeId;
+use shoal_protocol::image::is_digest;
+use tokio::sync::{mpsc, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::progress::{LayerStage, Progress};
+use crate::archive::compression::decompress;
+use crate::archive::stream::{TarStream, stream_from_writer};
+use crate::archive::tar_split::HashingWriter;
+use crate::archive::unpack::LAYER_BYTES_MAX;
+use crate::registry::Descriptor;
+use crate::store::ImageStore;
+use crate::temp_file::TempFile;
+
+/// Upper bound on the layers that this node sends at once, to all nodes and to one. Further requests are refused.
+const UPLOAD_LIMITS: Limits = Limits { total: 12, per_source: 4, local_reserve: 0 };
+
+/// How long a peer's request waits for this node's own pull to start.
+const PULL_START_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A peer is abandoned if it sends less than `PROGRESS_BYTES` within `STALL_TIMEOUT`.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+const PROGRESS_BYTES: u64 = 10 << 20;
+
+/// Number of bytes that are read at once.
+const CHUNK_BYTES: u64 = 256 << 10;
+
+/// The other nodes of the cluster, from which a pull takes layers before it asks the registry.
+#[async_trait]
+pub trait LayerPeers: Send + Sync {
+    /// Returns the nodes to ask for the layers of an image, the best one first.
+    async fn peers_for(&self, image: &str) -> Vec<NodeId>;
+
+    /// Asks a node for a layer; `None` if it does not send it.
+    async fn layer(&self, node: NodeId, diff_id: &str) -> Option<TarStream>;
+}
+
+/// How much of a layer has arrived.
+#[derive(Clone, Default)]
+struct Transfer {
+    file: Option<Arc<TempFile>>,
+    bytes: u64,
+    is_complete: bool,
+}
+
+/// The exchange of layers with other nodes.
+pub struct PeerExchange {
+    images: Arc<ImageStore>,
+    peers: OnceLock<Arc<dyn LayerPeers>>,
+    /// The layers that pulls are about to receive, by the digest of their content.
+    transfers: watch::Sender<BTreeMap<String, watch::Sender<Transfer>>>,
+    uploads: FairSemaphore<NodeId>,
+}
+
+/// A layer that a pull is downloading. Peers can request it until this is dropped.
+pub(super) struct PendingLayer<'a> {
+    pub(super) blob: &'a Descriptor,
+    diff_id: &'a str,
+    progress: &'a Progress,
+    transfer: watch::Sender<Transfer>,
+    sharing: &'a PeerExchange,
+}
+
+impl PendingLayer<'_> {
+    /// Records that a file has the first bytes of the layer.
+    pub(super) fn mark_received(&self, file: &Arc<TempFile>, bytes: u64) {
+        self.progress.set(&self.blob.digest, LayerStage::Receiving(bytes.min(self.blob.size)));
+        self.transfer.send_replace(Transfer { file: Some(file.clone()), bytes, is_complete: false });
+    }
+
+    /// Records that a file has all of the layer.
+    pub(super) fn mark_complete(&self, file: &Arc<TempFile>) -> io::Result<()> {
+        self.progress.set(&self.blob.digest, LayerStage::Received);
+        let bytes = file.file.metadata()?.len();
+        self.transfer.send_replace(Transfer { file: Some(file.clone()), bytes, is_complete: true });
+        Ok(())
+    }
+
+    /// Receives the layer from the first of `nodes` that sends it. Removes those that fail from the list.
+    pub(super) async fn receive(&self, nodes: &mut Vec<NodeId>) -> Option<Arc<TempFile>> {
+        while let Some(node) = nodes.first().copied() {
+            match self.download_from(node).await {
+                Ok(file) => return Some(file),
+                Err(error) => {
+                    tracing::info!(%node, layer = self.diff_id, %error, "failed to download a layer from a peer; trying the next source")
+                }
+            }
+            self.transfer.send_replace(Transfer::default());
+            nodes.remove(0);
+        }
+        None
+    }
+
+    async fn download_from(&self, node: NodeId) -> io::Result<Arc<TempFile>> {
+        let PeerExchange { images, peers, .. } = self.sharing;
+        let request = peers.get().ok_or(io::ErrorKind::NotConnected)?.layer(node, self.diff_id);
+        let mut chunks = timeout(STALL_TIMEOUT, request).await?.ok_or(io::ErrorKind::NotFound)?;
+        // Peers use zstd level 1, so their blob may be larger than the registry's.
+        let bytes_max = self.blob.size.saturating_mul(3).saturating_add(CHUNK_BYTES).min(images.free_bytes());
+        let file = Arc::new(images.temp_file().map_err(io::Error::other)?);
+        let mut bytes = 0;
+        let mut goal = PROGRESS_BYTES;
+        let mut deadline = Instant::now() + STALL_TIMEOUT;
+        while let Some(chunk) = timeout_at(deadline, chunks.next()).await?.transpose()? {
+            let target = file.clone();
+            let offset = bytes;
+            bytes += chunk.len() as u64;
+            if bytes > bytes_max {
+                return Err(io::ErrorKind::FileTooLarge.into());
+            }
+            spawn_blocking(move || target.file.write_all_at(&chunk, offset)).await??;
+            self.mark_received(&file, bytes);
+            if bytes >= goal {
+                (goal, deadline) = (bytes + PROGRESS_BYTES, Instant::now() + STALL_TIMEOUT);
+            }
+        }
+        // Marked complete first, so that downstream peers verify it in parallel.
+        self.mark_complete(&file)?;
+        let checked = file.clone();
+        let digests = (self.blob.digest.clone(), self.diff_id.to_owned());
+        spawn_blocking(move || verify_digest(&checked, &digests)).await??;
+        Ok(file)
+    }
+}
+
+impl Drop for PendingLayer<'_> {
+    fn drop(&mut self) {
+        // The map and this have a sender each. Further ones belong to other pulls.
+        self.sharing.transfers.send_modify(|all| {
+            if self.transfer.sender_count() <= 2 {
+                all.remove(self.diff_id);
+            }
+            self.transfer = watch::Sender::default();
+        });
+    }
+}
+
+impl PeerExchange {
+    pub(super) fn new(images: Arc<ImageStore>) -> Self {
+        Self {
+            images,
+            peers: OnceLock::new(),
+            transfers: watch::Sender::default(),
+            uploads: FairSemaphore::new(UPLOAD_LIMITS),
+        }
+    }
+
+    /// Enables the exchange with peers. Only the first call has an effect.
+    pub fn set_peers(&self, peers: Arc<dyn LayerPeers>) {
+        let _ = self.peers.set(peers);
+    }
+
+    pub(super) fn expect<'a>(
+        &'a self,
+        blob: &'a Descriptor,
+        diff_id: &'a str,
+        progress: &'a Progress,
+    ) -> PendingLayer<'a> {
+        let mut transfer = watch::Sender::default();
+        self.transfers.send_modify(|all| transfer = all.entry(diff_id.to_owned()).or_default().clone());
+        PendingLayer { blob, diff_id, progress, transfer, sharing: self }
+    }
+
+    /// Returns the nodes to ask for the layers of an image.
+    pub(super) async fn peers_for(&self, image: &str) -> Vec<NodeId> {
+        let Some(peers) = self.peers.get() else { return Vec::new() };
+        peers.peers_for(image).await
+    }
+
+    /// Returns a layer for another node; `None` if this one neither has it nor is about to, or shares nothing.
+    pub async fn send(&self, diff_id: &str, to: NodeId) -> Option<TarStream> {
+        self.peers.get().filter(|_| is_digest(diff_id))?;
+        let mut transfers = self.transfers.subscribe();
+        let permit = self.uploads.try_acquire(to)?;
+        let find = async {
+            loop {
+                let arriving = transfers.borrow_and_update().get(diff_id).map(watch::Sender::subscribe);
+                if let Some(chunks) = self.stored(diff_id).or_else(|| arriving.map(follow)) {
+                    return Some(chunks);
+                }
+                transfers.changed().await.ok()?;
+            }
+        };
+        let mut chunks = timeout(PULL_START_TIMEOUT, find).await.ok()??;
+        let (sender, mut receiver) = mpsc::channel(1);
+        // A stalled receiver loses its permit. It gets a truncated layer, which fails its digest check.
+        tokio::spawn(async move {
+            while let Ok(Some(chunk)) = timeout(STALL_TIMEOUT, chunks.next()).await
+                && sender.send_timeout(chunk, STALL_TIMEOUT).await.is_ok()
+            {}
+            drop(permit);
+        });
+        Some(stream::poll_fn(move |context| receiver.poll_recv(context)).boxed())
+    }
+
+    fn stored(&self, diff_id: &str) -> Option<TarStream> {
+        let pin = self.images.pin_exportable(diff_id)?;
+        let images = self.images.clone();
+        let diff_id = diff_id.to_owned();
+        Some(stream_from_writer(move |out| {
+            let _pin = pin;
+            let mut compressed = zstd::Encoder::new(out, 1)?;
+            images.write_layer(&diff_id, &mut compressed)?;
+            compressed.finish().map(drop)
+        }))
+    }
+}
+
+/// Streams a layer as it arrives. Fails if its pull ends, or restarts the download.
+fn follow(transfer: watch::Receiver<Transfer>) -> TarStream {
+    let next = async |(mut transfer, previous, offset): (watch::Receiver<Transfer>, Option<Arc<TempFile>>, u64)| {
+        let has_more = |transfer: &Transfer| transfer.bytes > offset || transfer.is_complete;
+        let Transfer { file, bytes, .. } = transfer.wait_for(has_more).await.map_err(io::Error::other)?.clone();
+        let file = file.filter(|file| previous.as_ref().is_none_or(|previous| Arc::ptr_eq(previous, file)));
+        let file = file.ok_or_else(|| io::Error::other("the download of the layer was restarted"))?;
+        if bytes <= offset {
+            return Ok(None);
+        }
+        let source = file.clone();
+        let mut chunk = vec![0; (bytes - offset).min(CHUNK_BYTES) as usize];
+        let chunk = spawn_blocking(move || source.file.read_exact_at(&mut chunk, offset).map(|()| chunk)).await??;
+        let offset = offset + chunk.len() as u64;
+        Ok(Some((Bytes::from(chunk), (transfer, Some(file), offset))))
+    };
+    stream::try_unfold((transfer, None, 0), next).boxed()
+}
+
+/// Fails unless a file is the registry's blob, or has the same content with another compression.
+fn verify_digest(received: &TempFile, (blob, diff_id): &(String, String)) -> io::Result<()> {
+    let digest = |from: &mut dyn Read| {
+        let mut hashing = HashingWriter::new(io::sink());
+        io::copy(&mut io::BufReader::with_capacity(1 << 16, from.take(LAYER_BYTES_MAX)), &mut hashing)
+            .map(|_| hashing.finish().0)
+    };
+    let mut file = &received.file;
+    if digest(&mut file)? == *blob {
+        return Ok(());
+    }
+    file.rewind()?;
+    if digest(&mut decompress(file)?.1)? == *diff_id {
+        Ok(())
+    } else {
+        Err(io::Error::other("the layer does not match its digest"))
+    }
+}

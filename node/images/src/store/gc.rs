@@ -1,0 +1,69 @@
+//! Garbage collection of unused images, one at a time. [`shoal_control::images`] decides which.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_control::images::{DiskSpace, GcPolicy, Reason, Usage, mark_needed, next_to_remove};
+use shoal_protocol::WallTime;
+
+use super::{ChangeGuard, ContainerUsage, ImageStore, UnusedLayers};
+use crate::error::ImageError;
+
+/// An image that garbage collection has removed.
+pub struct CollectedImage {
+    /// Its names, or its identifier if it had none.
+    pub name: String,
+    pub reason: Reason,
+    pub layers: UnusedLayers,
+}
+
+impl ImageStore {
+    /// Records which images are needed, and removes the next one that is not; `None` if all stay. `wanted` are
+    /// references of images that are needed besides those of the containers.
+    pub fn remove_unused(
+        &self,
+        wanted: &BTreeSet<String>,
+        in_use: &ContainerUsage,
+        rules: &GcPolicy,
+        now: WallTime,
+        change_lock: &ChangeGuard,
+    ) -> Result<Option<CollectedImage>, ImageError> {
+        let mut index = self.index().clone();
+        let wanted = wanted.iter().filter_map(|reference| index.find(reference));
+        let needed: BTreeSet<String> = in_use.images.keys().cloned().chain(wanted).collect();
+        let usage = |(id, record): (&String, &super::Record)| (id.clone(), record.usage.clone());
+        let mut images: BTreeMap<String, Usage> = index.images.iter().map(usage).collect();
+        mark_needed(&mut images, &needed, now);
+        let next = next_to_remove(&images, self.disk_space(), rules, now);
+        let mut is_changed = false;
+        for (id, record) in &mut index.images {
+            let updated = images.remove(id).unwrap_or_default();
+            is_changed |= record.usage != updated;
+            record.usage = updated;
+        }
+        if is_changed {
+            self.replace_index(index)?;
+        }
+        let Some((id, reason)) = next else { return Ok(None) };
+        let name = self.name(&id);
+        let (_, layers) = self.remove(&id, in_use, false, change_lock)?;
+        Ok(Some(CollectedImage { name, reason, layers }))
+    }
+
+    /// Returns the names of an image, or its identifier if it has none.
+    fn name(&self, id: &str) -> String {
+        let index = self.index();
+        let record = index.images.get(id);
+        let names: Vec<&str> = record
+            .iter()
+            .flat_map(|record| record.references.iter().chain(&record.sources))
+            .map(String::as_str)
+            .collect();
+        if names.is_empty() { id.to_owned() } else { names.join(", ") }
+    }
+
+    /// Returns the free and total disk space. If that is unknown, reports enough.
+    pub fn disk_space(&self) -> DiskSpace {
+        let total = rustix::fs::statvfs(&self.layers).map_or(0, |space| space.f_blocks.saturating_mul(space.f_frsize));
+        DiskSpace { free: self.free_bytes(), total }
+    }
+}

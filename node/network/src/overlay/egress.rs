@@ -1,0 +1,32 @@
+//! Egress: routes traffic between containers and the host through the router, with one-to-one NAT. A container thus has
+//! only the interfaces of its networks, and every address that it may advertise is reachable by its peers.
+//!
+//! Each such container has an outside address on the node's bridge, by which the host and others see it. The router
+//! owns that address and translates it to the container's. Packets that leave the container's network get a firewall
+//! mark that routes them to the host, because external addresses may overlap other overlay networks.
+//!
+//! The routing rule for that mark costs each packet about 4 % of its time in the kernel.
+
+use std::net::Ipv4Addr;
+
+mod uplink;
+
+/// The router's interface to the machine.
+pub(super) const INTERFACE: &str = "machine";
+
+/// The firewall mark of egress packets, and the number of their routing table. Both are private to the router's
+/// namespace.
+pub(super) const EGRESS_MARK: u32 = 1;
+
+/// A container's NAT mapping for traffic to and from the host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Egress {
+    /// Name of the node's bridge.
+    pub bridge: String,
+    /// Address of the machine on the bridge.
+    pub gateway: Ipv4Addr,
+    /// Address of the container on the bridge.
+    pub outside: Ipv4Addr,
+    /// Address of the container in the network that has its default route.
+    pub inside: Ipv4Addr,
+}

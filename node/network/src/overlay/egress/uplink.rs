@@ -1,0 +1,65 @@
+//! Sets up the router's uplink: the veth pair to the node's bridge on the host, and the policy route into it.
+
+use std::fs;
+use std::io;
+use std::net::Ipv4Addr;
+
+use rtnetlink::packet_route::route::RouteScope;
+use rtnetlink::packet_route::rule::RuleAction;
+use rtnetlink::{LinkBridgePort, LinkUnspec, RouteMessageBuilder};
+use shoal_protocol::NodeId;
+
+use super::{EGRESS_MARK, Egress, INTERFACE};
+use crate::interfaces::disable_ipv6;
+use crate::kernel::{EEXIST, ignore_errno, link_index};
+use crate::overlay::bridge::{HostNamespace, egress_interface};
+use crate::overlay::router::Router;
+
+/// Maximum size of a packet to the machine in bytes.
+const MTU: u16 = 1500;
+
+impl HostNamespace {
+    /// Connects the router to the node's bridge, or repairs the existing connection.
+    pub(in crate::overlay) async fn connect_egress(
+        &self,
+        router: &Router,
+        node: NodeId,
+        egress: &Egress,
+    ) -> io::Result<()> {
+        let outer = egress_interface(node);
+        let bridge = link_index(&self.handle, &egress.bridge).await?;
+        let bridge = bridge.ok_or_else(|| io::Error::other(format!("the bridge {} is gone", egress.bridge)))?;
+        let exists = link_index(router.handle(), INTERFACE).await?.is_some();
+        if !exists || link_index(&self.handle, &outer).await?.is_none() {
+            self.add_veth(router, node, MTU, INTERFACE, &outer).await?;
+        }
+        let name = outer.clone();
+        self.runtime.spawn(async move { disable_ipv6(&name) }).await.map_err(io::Error::other)??;
+        let attached = LinkUnspec::new_with_name(&outer).controller(bridge).up().build();
+        self.handle.link().set(attached).execute().await.map_err(io::Error::other)?;
+        // Containers without networks are attached to this bridge directly, and must reach only the host.
+        let port = link_index(&self.handle, &outer).await?.ok_or(io::ErrorKind::NotFound)?;
+        let isolated = LinkBridgePort::new(port).isolated(true).build();
+        self.handle.link().set_port(isolated).execute().await.map_err(io::Error::other)?;
+        router.route_to_host(egress.gateway).await
+    }
+}
+
+impl Router {
+    /// Brings up the interface to the host, and routes marked packets through it.
+    async fn route_to_host(&self, gateway: Ipv4Addr) -> io::Result<()> {
+        // Replies may come from any address, including one that overlaps an overlay network.
+        fs::write(format!("/proc/sys/net/ipv4/conf/{INTERFACE}/rp_filter"), "0")?;
+        let up = LinkUnspec::new_with_name(INTERFACE).up().build();
+        self.handle().link().set(up).execute().await.map_err(io::Error::other)?;
+        let index = link_index(self.handle(), INTERFACE).await?.ok_or(io::ErrorKind::NotFound)?;
+        let route = || RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index).table_id(EGRESS_MARK);
+        let to_host = route().destination_prefix(gateway, 32).scope(RouteScope::Link).build();
+        let out = route().gateway(gateway).build();
+        for route in [to_host, out] {
+            self.handle().route().add(route).replace().execute().await.map_err(io::Error::other)?;
+        }
+        let rule = self.handle().rule().add().v4().fw_mark(EGRESS_MARK).table_id(EGRESS_MARK).priority(EGRESS_MARK);
+        ignore_errno(EEXIST, rule.action(RuleAction::ToTable).execute().await)
+    }
+}

@@ -1,0 +1,80 @@
+//! Pulls a task's image. If the service has pinned its tag to an image ID, only that image is accepted.
+
+use std::convert::Infallible;
+
+use shoal_containers::driver::secrets::FileError;
+use shoal_containers::driver::{DriverError, PullProgress};
+use shoal_control::task::{ContainerPlan, DriverReport};
+use shoal_protocol::TaskId;
+use shoal_protocol::image::Reference;
+use shoal_protocol::spec::ContainerSpec;
+
+use super::{PULL_POLL_INTERVAL, Shared, with_timeout};
+
+impl Shared {
+    /// Pulls the image of a task unless the node has it. Returns the name by which the driver finds it.
+    pub(super) async fn ensure_image(&self, plan: &ContainerPlan) -> Result<String, FileError> {
+        if let Some(name) = self.find_pinned_image(&plan.spec).await? {
+            return Ok(name);
+        }
+        let image = plan.spec.image_to_pull();
+        if !with_timeout(self.timeouts.start, "look for the image", self.driver.has_image(image)).await? {
+            self.pull(plan.task, image).await?;
+        }
+        if plan.spec.image_ids().is_empty() {
+            return Ok(image.to_owned());
+        }
+        let mismatch = format!(
+            "this node has another image {image} than the service: bring that one to all nodes with 'shoal image load \
+             --all', or deploy again"
+        );
+        Ok(self.find_pinned_image(&plan.spec).await?.ok_or(DriverError::Refused(mismatch))?)
+    }
+
+    /// Finds the image that the service has pinned by ID. Returns its tag, or the ID if the tag now names another
+    /// image.
+    async fn find_pinned_image(&self, spec: &ContainerSpec) -> Result<Option<String>, DriverError> {
+        let ids = spec.image_ids();
+        if ids.is_empty() {
+            return Ok(None);
+        }
+        let mut images = with_timeout(self.timeouts.start, "look for the image", self.driver.images()).await?;
+        images.retain(|image| ids.contains(&image.id.as_str()));
+        let tag = Reference::parse(&spec.image).and_then(|reference| reference.with_default_tag().tagged());
+        if tag.is_some_and(|tag| images.iter().any(|image| image.tags.contains(&tag))) {
+            return Ok(Some(spec.image.clone()));
+        }
+        Ok(images.pop().map(|image| image.id))
+    }
+
+    /// The driver limits the time of a pull. No permit is held meanwhile, so that a slow pull does not delay tasks
+    /// whose images are there.
+    async fn pull(&self, task: TaskId, image: &str) -> Result<(), FileError> {
+        let unwanted = self.lock().workers.get(&task).map(|worker| worker.unwanted.clone()).unwrap_or_default();
+        let pull = async {
+            let auth = self.files.credentials(task).await?;
+            let progress = PullProgress::default();
+            tokio::select! {
+                pulled = self.driver.pull(image, auth.as_ref(), &progress) => Ok::<_, FileError>(pulled?),
+                never = self.report_pull_progress(task, &progress) => match never {},
+            }
+        };
+        let cancelled =
+            || DriverError::Refused("the pull was cancelled because the task is no longer wanted".to_owned());
+        unwanted.run_until_cancelled(pull).await.unwrap_or_else(|| Err(cancelled().into()))
+    }
+
+    /// Reports progress in steps of 10%, because every report is replicated to all nodes. Never returns.
+    async fn report_pull_progress(&self, task: TaskId, progress: &PullProgress) -> Infallible {
+        let mut reported = None;
+        loop {
+            tokio::time::sleep(PULL_POLL_INTERVAL).await;
+            let (received, total) = *progress.borrow();
+            let tenths = received.saturating_mul(10).checked_div(total);
+            if tenths.is_some() && tenths != reported {
+                reported = tenths;
+                self.report(task, DriverReport::Pulling { received, total }).await;
+            }
+        }
+    }
+}

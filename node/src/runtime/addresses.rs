@@ -1,0 +1,178 @@
+//! Stores this node's listen and advertise addresses, and updates them when the machine's interfaces change.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use shoal_api::AddressOptions;
+use shoal_control::core::Event;
+use shoal_network::netlink_monitor::NetlinkMonitor;
+use shoal_protocol::value::NodeStatus;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::command::MembershipError;
+use super::{Daemon, machine};
+use crate::addresses::{Addresses, Machine};
+use crate::config::Config;
+use crate::disk::Batch;
+
+/// The settings on disk with the addresses that the user gave when the node became a member.
+const LISTEN: &str = "listen-addr";
+const ADVERTISE: &str = "advertise-addr";
+/// The setting with the addresses that were chosen last. They are used if a named interface has no address at a start.
+const RESOLVED: &str = "addresses";
+/// The setting with the daemon's address flags of that time. If the flags have changed since, they take precedence.
+const FLAGS: &str = "address-flags";
+
+/// Interval at which the machine's addresses and routes are read even if the kernel reports no change.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Debounce delay after a change, since a DHCP client may remove an address and add it again.
+const DEBOUNCE: Duration = Duration::from_secs(3);
+
+/// Watches the machine's addresses and routes until the receiver is dropped.
+pub(super) fn watch() -> watch::Receiver<Machine> {
+    let mut changes = NetlinkMonitor::addresses();
+    let (sender, receiver) = watch::channel(machine::addresses());
+    tokio::spawn(async move {
+        while !sender.is_closed() {
+            if timeout(POLL_INTERVAL, changes.changed()).await.is_ok() {
+                sleep(DEBOUNCE).await;
+            }
+            let now = machine::addresses();
+            sender.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
+        }
+    });
+    receiver
+}
+
+/// Returns the node's addresses as the interfaces are now. A member uses its previous ones if they cannot be
+/// determined.
+pub(super) fn choose(
+    config: &Config,
+    settings: &BTreeMap<String, String>,
+    is_member: bool,
+) -> Result<Addresses, String> {
+    let chosen = Addresses::choose(&given(settings, config), config, &machine::addresses());
+    chosen.or_else(|error| resolved(settings).filter(|_| is_member).ok_or(error))
+}
+
+/// Returns provisional addresses for a node that is in no cluster yet. They need not be reachable.
+pub(super) fn provisional(config: &Config, settings: &BTreeMap<String, String>) -> Addresses {
+    let none = Addresses { listen: config.listen_addr, advertised: config.listen_addr };
+    choose(config, settings, true).unwrap_or(none)
+}
+
+fn resolved(settings: &BTreeMap<String, String>) -> Option<Addresses> {
+    let (listen, advertised) = settings.get(RESOLVED)?.split_once(' ')?;
+    Some(Addresses { listen: listen.parse().ok()?, advertised: advertised.parse().ok()? })
+}
+
+fn given(settings: &BTreeMap<String, String>, config: &Config) -> AddressOptions {
+    if settings.get(FLAGS) != Some(&flags(config)) {
+        return AddressOptions::default();
+    }
+    let text = |name| settings.get(name).cloned().unwrap_or_default();
+    AddressOptions { listen: text(LISTEN), advertise: text(ADVERTISE) }
+}
+
+fn flags(config: &Config) -> String {
+    let advertise = config.advertise_addr.map(|address| (address.ip, address.port));
+    format!("{} {advertise:?}", config.listen_addr)
+}
+
+impl Daemon {
+    /// Chooses the addresses for a membership that is about to begin.
+    pub(super) fn choose_addresses(&mut self, given: AddressOptions) -> Result<(), MembershipError> {
+        let chosen = Addresses::choose(&given, &self.config, &machine::addresses());
+        self.addresses = chosen.map_err(MembershipError::Invalid)?;
+        let AddressOptions { listen, advertise } = given;
+        for (name, text) in [(LISTEN, listen), (ADVERTISE, advertise), (FLAGS, flags(&self.config))] {
+            self.settings.insert(name.to_owned(), text);
+        }
+        Ok(())
+    }
+
+    /// Reports the machine's changed addresses and routes to the cluster.
+    ///
+    /// The advertised address is kept as long as the machine has it, because a VPN may take over the default route
+    /// without reaching any other node. The transport and gossip keep the address from the daemon's start and reconnect
+    /// by themselves.
+    pub(super) async fn handle_network_change(&mut self) {
+        let machine = self.machine.borrow_and_update().clone();
+        if self.member.is_none() {
+            return;
+        }
+        let has = |ip: IpAddr| machine.interfaces.iter().any(|(_, own)| *own == ip);
+        let before = self.addresses.advertised;
+        let chosen = choose(&self.config, &self.settings, true).map(|chosen| chosen.advertised);
+        if let Ok(now) = chosen
+            && now != before
+            && has(now.ip())
+            && !has(before.ip())
+        {
+            tracing::warn!(%before, %now, "this machine's address has changed");
+            self.addresses.advertised = now;
+            self.store_addresses().await;
+        }
+        if let Some(member) = &mut self.member {
+            let status = member.control().local_status().clone();
+            let address = Some(self.addresses.advertised);
+            let ranges = machine.ranges;
+            member.handle(Event::Status(Box::new(NodeStatus { address, ranges, ..status })));
+        }
+    }
+
+    /// Stores the chosen addresses, for a start at which they cannot be determined.
+    pub(super) async fn store_addresses(&mut self) {
+        let Addresses { listen, advertised } = self.addresses;
+        let ip = advertised.ip();
+        if !ip.is_loopback() && !machine::addresses().interfaces.iter().any(|(_, own)| *own == ip) {
+            tracing::warn!(%advertised, "no interface has the advertised address; make sure that it is forwarded to this node");
+        }
+        let resolved = format!("{listen} {advertised}");
+        if self.settings.get(RESOLVED) == Some(&resolved) {
+            return;
+        }
+        self.settings.insert(RESOLVED.to_owned(), resolved);
+        let batch = Batch { settings: self.settings.clone(), ..Batch::default() };
+        if let Err(error) = self.disk.write(batch).await {
+            tracing::warn!(%error, "failed to store this node's addresses");
+        }
+    }
+
+    /// Removes the stored addresses, at the end of a membership.
+    pub(super) fn forget_addresses(&mut self) {
+        for name in [LISTEN, ADVERTISE, FLAGS, RESOLVED] {
+            self.settings.insert(name.to_owned(), String::new());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[test]
+    fn stored_addresses_apply_until_the_flags_change() {
+        let config = Config::parse_from(["shoald"]);
+        let setting = |name: &str, text: &str| (name.to_owned(), text.to_owned());
+        let settings = BTreeMap::from([
+            setting(LISTEN, "0.0.0.0:7000"),
+            setting(ADVERTISE, "127.0.0.1"),
+            setting(FLAGS, &flags(&config)),
+            setting(RESOLVED, "0.0.0.0:7000 10.0.0.9:7000"),
+        ]);
+        let at_start = |settings: &BTreeMap<String, String>, flags: &[&str]| {
+            let addresses = choose(&Config::parse_from([&["shoald"], flags].concat()), settings, true).unwrap();
+            format!("{} {}", addresses.listen, addresses.advertised)
+        };
+        assert_eq!(at_start(&settings, &[]), "0.0.0.0:7000 127.0.0.1:7000");
+        assert_eq!(at_start(&settings, &["--listen-addr=127.0.0.2:8000"]), "127.0.0.2:8000 127.0.0.2:8000");
+        let gone = settings.into_iter().chain([setting(ADVERTISE, "an-interface-that-is-gone")]).collect();
+        assert_eq!(at_start(&gone, &[]), "0.0.0.0:7000 10.0.0.9:7000", "where it was before");
+    }
+}

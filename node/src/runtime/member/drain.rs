@@ -1,0 +1,128 @@
+//! Drains this node before a shutdown or leave, and reactivates it after a restart. Performs what
+//! [`shoal_control::drain`] decides.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::Method;
+use shoal_api::read_error_message;
+use shoal_control::core::Control;
+use shoal_control::drain::{Drain, DrainOutcome, DrainRequest, DrainStatus};
+use shoal_protocol::token::Role;
+use shoal_protocol::write::{Write, WriteError, Written};
+use shoal_protocol::{NodeId, Time};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::runtime::peer_api;
+use crate::transport::TransportHandle;
+
+/// Timeout for a manager to write the change.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Sends the requests that drain or reactivate this node.
+pub(in crate::runtime) struct Drainer {
+    me: NodeId,
+    state: Drain,
+    /// Number of requests so far; each goes to the next manager.
+    request_count: usize,
+    results: mpsc::Receiver<Result<DrainRequest, String>>,
+    sender: mpsc::Sender<Result<DrainRequest, String>>,
+}
+
+impl Drainer {
+    pub(in crate::runtime) fn new(me: NodeId, now: Time) -> Self {
+        // There is one request at a time.
+        let (sender, results) = mpsc::channel(1);
+        Self { me, state: Drain::new(now), request_count: 0, results, sender }
+    }
+
+    /// Starts to drain the node; `timeout` is the upper bound on the time for that.
+    pub(in crate::runtime) fn start(&mut self, timeout: Duration, now: Time) {
+        self.state.leave(timeout, now);
+    }
+
+    /// Returns how the drain has ended; `None` while it is in progress.
+    pub(in crate::runtime) fn outcome(&self, control: &Control, now: Time) -> Option<DrainOutcome> {
+        self.state.outcome(self.drain_status(control), now)
+    }
+
+    pub(in crate::runtime) fn timeout(&self, control: &Control) -> Option<Time> {
+        self.state.poll_timeout(self.drain_status(control))
+    }
+
+    fn drain_status(&self, control: &Control) -> DrainStatus {
+        control.drain_status(self.state.is_leaving())
+    }
+
+    /// Waits for the result of a request. Cancel safe.
+    pub(in crate::runtime) async fn next(&mut self) -> Result<DrainRequest, String> {
+        match self.results.recv().await {
+            Some(result) => result,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Handles the result of a request.
+    pub(in crate::runtime) fn handle_result(&mut self, result: Result<DrainRequest, String>, now: Time) {
+        match result {
+            Ok(DrainRequest::Drain) => tracing::info!("this node is drained until its daemon starts again"),
+            Ok(DrainRequest::Resume) => tracing::info!("this node takes tasks again"),
+            Err(error) => tracing::warn!(%error, "failed to change this node's availability; retrying"),
+        }
+        self.state.answered(now);
+    }
+
+    /// Requests a change of this node's availability if one is due. A worker sends it to a manager. On a manager, this
+    /// returns the write to submit.
+    pub(in crate::runtime) fn request_if_due(
+        &mut self,
+        control: &Control,
+        transport: &TransportHandle,
+        now: Time,
+    ) -> Option<(Write, oneshot::Sender<Result<Written, WriteError>>)> {
+        let change = self.state.poll(self.drain_status(control), now)?;
+        if control.role() == Role::Manager {
+            let (reply, written) = oneshot::channel::<Result<Written, WriteError>>();
+            self.spawn_request(change, async {
+                let ended = |_| WriteError::ShuttingDown.to_string();
+                written.await.map_err(ended)?.map(drop).map_err(|error| error.to_string())
+            });
+            return Some((Write::DrainForShutdown { id: self.me, is_back: change == DrainRequest::Resume }, reply));
+        }
+        let managers = transport.peers().into_iter().filter(|peer| peer.granted.role == Role::Manager);
+        let managers: Vec<NodeId> = managers.map(|peer| peer.node).collect();
+        let manager = managers.get(self.request_count % managers.len().max(1)).copied();
+        self.request_count += 1;
+        let transport = transport.clone();
+        self.spawn_request(change, async move {
+            let manager = manager.ok_or("no manager is connected")?;
+            let response = peer_api::call_peer(&transport, manager, request(change)?).await;
+            match response.map_err(|error| error.to_string())? {
+                response if response.status().is_success() => Ok(()),
+                response => Err(read_error_message(response).await),
+            }
+        });
+        None
+    }
+
+    /// Waits in the background for the answer to a request.
+    fn spawn_request(&self, change: DrainRequest, result: impl Future<Output = Result<(), String>> + Send + 'static) {
+        let sender = self.sender.clone();
+        tokio::spawn(async move {
+            let timed_out = || Err(format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()));
+            let result = tokio::time::timeout(REQUEST_TIMEOUT, result).await.unwrap_or_else(|_| timed_out());
+            // The membership may have ended meanwhile.
+            let _ = sender.send(result.map(|()| change)).await;
+        });
+    }
+}
+
+fn request(change: DrainRequest) -> Result<Request, String> {
+    let path = match change {
+        DrainRequest::Drain => "/shoal/self/drain",
+        DrainRequest::Resume => "/shoal/self/resume",
+    };
+    let request = Request::builder().method(Method::POST).uri(path).header("host", "shoal");
+    request.body(Body::empty()).map_err(|error| error.to_string())
+}

@@ -1,0 +1,204 @@
+//! Persists the batches of `Control` in order, and reports when the disk fills up or has space again. Queued batches
+//! share a transaction.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use shoal_control::core::{Event, PersistBatch, SpaceNeeded};
+use shoal_protocol::catalog::Proposal;
+use shoal_protocol::{Key, Level};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::disk::{Batch, Disk, DiskError, KnownPeer};
+
+/// Upper bound on batches that wait for the disk. Then the event loop waits too: this backpressure slows the node down
+/// instead of filling its memory.
+pub const QUEUE_MAX: usize = 256;
+
+/// Upper bound on batches that share one transaction.
+const GROUP_MAX: usize = 64;
+
+/// Interval at which the disk's free space is checked, besides before each write of a user.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Starts the task that writes batches. It reports [`Event::Persisted`] or [`Event::PersistFailed`] for each batch, in
+/// order, and [`Event::Storage`] when the disk becomes full or has room again.
+pub fn spawn(disk: Disk, reports: mpsc::Sender<Event>) -> mpsc::Sender<(u64, PersistBatch)> {
+    let (sender, mut batches) = mpsc::channel::<(u64, PersistBatch)>(QUEUE_MAX);
+    tokio::spawn(async move {
+        let mut space_check = interval(SPACE_CHECK_INTERVAL);
+        space_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut refusal = None;
+        loop {
+            let reported = tokio::select! {
+                biased;
+                batch = batches.recv() => match batch {
+                    Some(first) => write_group(first, &mut batches, &disk, &reports).await,
+                    None => return,
+                },
+                _ = space_check.tick() => report_space(&disk, &mut refusal, &reports).await,
+            };
+            if reported.is_err() {
+                return;
+            }
+        }
+    });
+    sender
+}
+
+/// Delay before a failed write of the peers' addresses is retried.
+const PEERS_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Delay per peer between two writes of the addresses, which change constantly while a large cluster starts.
+const DELAY_PER_PEER: Duration = Duration::from_millis(1);
+
+/// Starts the task that stores the other nodes' addresses. Only the latest ones are sure to be stored.
+pub fn spawn_peers(disk: Disk) -> watch::Sender<Vec<KnownPeer>> {
+    let (sender, mut peers) = watch::channel(Vec::new());
+    tokio::spawn(async move {
+        while peers.changed().await.is_ok() {
+            let newest = peers.borrow_and_update().clone();
+            let delay = DELAY_PER_PEER.saturating_mul(u32::try_from(newest.len()).unwrap_or(u32::MAX));
+            let batch = Batch { peers: Some(newest), ..Batch::default() };
+            if let Err(error) = disk.write(batch).await {
+                tracing::warn!(%error, "failed to store the other nodes' addresses; retrying");
+                tokio::time::sleep(PEERS_RETRY_DELAY).await;
+                if peers.has_changed().is_err() {
+                    break;
+                }
+                peers.mark_changed();
+            }
+            tokio::time::sleep(delay).await;
+        }
+    });
+    sender
+}
+
+/// Writes a batch together with those queued behind it. If the disk is full, each is retried alone, because leases may
+/// still fit where records do not.
+async fn write_group(
+    (token, first): (u64, PersistBatch),
+    batches: &mut mpsc::Receiver<(u64, PersistBatch)>,
+    disk: &Disk,
+    reports: &mpsc::Sender<Event>,
+) -> Result<(), mpsc::error::SendError<Event>> {
+    let mut group = vec![(token, first)];
+    while group.len() < GROUP_MAX
+        && let Ok(next) = batches.try_recv()
+    {
+        group.push(next);
+    }
+    let result = write(disk, group.iter().map(|(_, batch)| batch)).await;
+    let retry_separately = matches!(result, Err(WriteFailure::Disk(DiskError::Full { .. }))) && group.len() > 1;
+    for (token, batch) in &group {
+        let result = if retry_separately { write(disk, std::iter::once(batch)).await } else { result.clone() };
+        let event = match result {
+            Ok(()) => Event::Persisted { token: *token },
+            Err(error) => {
+                tracing::debug!(%error, "failed to store a batch");
+                Event::PersistFailed { token: *token, error: error.to_string() }
+            }
+        };
+        reports.send(event).await?;
+    }
+    Ok(())
+}
+
+/// The reason why a batch was not stored.
+#[derive(Debug, Clone, thiserror::Error)]
+enum WriteFailure {
+    #[error(transparent)]
+    Disk(DiskError),
+    #[error("{0}")]
+    Codec(String),
+}
+
+async fn write<'a>(disk: &Disk, batches: impl Iterator<Item = &'a PersistBatch>) -> Result<(), WriteFailure> {
+    let batch = merge(batches).map_err(|error| WriteFailure::Codec(error.to_string()))?;
+    disk.write(batch).await.map_err(WriteFailure::Disk)
+}
+
+/// Reports a change in the disk's refusal of writes. `reported` is the last reported state.
+async fn report_space(
+    disk: &Disk,
+    reported: &mut Option<String>,
+    reports: &mpsc::Sender<Event>,
+) -> Result<(), mpsc::error::SendError<Event>> {
+    let refusal = disk.space_error().map(|error| error.to_string());
+    if refusal == *reported {
+        return Ok(());
+    }
+    if refusal.is_none() {
+        tracing::info!("the disk has room again; this node accepts writes");
+    }
+    reported.clone_from(&refusal);
+    reports.send(Event::Storage(refusal)).await
+}
+
+/// Merges several batches into one. For each key, the latest batch decides.
+fn merge<'a>(batches: impl Iterator<Item = &'a PersistBatch>) -> Result<Batch, shoal_protocol::codec::CodecError> {
+    let mut records = Vec::new();
+    let mut removed = BTreeSet::new();
+    let mut leases = None;
+    let mut catalog = None;
+    let mut left_behind = None;
+    let mut incarnation = None;
+    let mut room = SpaceNeeded::Reserve;
+    for batch in batches {
+        for record in &batch.records {
+            removed.remove(&record.key);
+            records.push(record.clone());
+        }
+        let gone: BTreeSet<Key> = batch.removed.iter().copied().collect();
+        records.retain(|record| !gone.contains(&record.key));
+        removed.extend(gone);
+        leases = batch.leases.as_ref().or(leases);
+        catalog = batch.catalog.as_ref().or(catalog);
+        left_behind = batch.lost_changes.as_ref().or(left_behind);
+        incarnation = batch.incarnation.max(incarnation);
+        room = match (room, batch.space) {
+            (SpaceNeeded::ForGrowth, _) | (_, SpaceNeeded::ForGrowth) => SpaceNeeded::ForGrowth,
+            (_, SpaceNeeded::ForRecords) if !batch.records.is_empty() => SpaceNeeded::ForRecords,
+            (room, _) => room,
+        };
+    }
+    Ok(Batch {
+        records,
+        removed: removed.into_iter().collect(),
+        leases: leases.map(shoal_protocol::codec::encode).transpose()?,
+        catalog: catalog.map(shoal_protocol::codec::encode).transpose()?,
+        left_behind: left_behind.map(shoal_protocol::codec::encode).transpose()?,
+        incarnation,
+        room,
+        level: catalog.and_then(|report| report.pending.as_ref()).map_or(Level::FIRST, Proposal::level),
+        ..Batch::default()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use shoal_protocol::record::Record;
+    use shoal_protocol::{NodeId, ServiceId, Stamp};
+
+    #[test]
+    fn the_last_batch_wins_for_each_key() {
+        let kept = Key::Service(ServiceId(1));
+        let gone = Key::Service(ServiceId(2));
+        let record = |key, seq| {
+            let stamp = Stamp { lineage: 0, epoch: 1, seq };
+            shoal_control::store::Store::seal(key, stamp, NodeId(1), None).unwrap()
+        };
+        let batch =
+            |records: Vec<Record>, removed: Vec<Key>| PersistBatch { records, removed, ..PersistBatch::default() };
+        let batches = [
+            batch(vec![record(gone, 1), record(kept, 2)], vec![]),
+            batch(vec![], vec![gone, kept]),
+            batch(vec![record(kept, 3)], vec![]),
+        ];
+        let joined = merge(batches.iter()).unwrap();
+        assert_eq!(joined.records, [record(kept, 3)]);
+        assert_eq!(joined.removed, [gone]);
+    }
+}

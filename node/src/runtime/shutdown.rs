@@ -1,0 +1,87 @@
+//! Graceful shutdown on SIGTERM or SIGINT: drains the node if that is configured, and tells the peers of the restart.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use shoal_control::drain::DrainOutcome;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use super::membership::CLEANUP_TIMEOUT;
+use super::{Daemon, FLUSH_TIMEOUT, machine};
+
+/// Upper bound on the time for the shutdown itself, which is announced to the service manager.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The signals that end the daemon.
+pub(super) struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+impl Signals {
+    pub(super) fn new() -> anyhow::Result<Self> {
+        let listen = |kind| signal(kind).context("failed to listen for signals");
+        Ok(Self { terminate: listen(SignalKind::terminate())?, interrupt: listen(SignalKind::interrupt())? })
+    }
+
+    pub(super) async fn terminate(&mut self) {
+        tokio::select! {
+            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => {}
+        }
+    }
+}
+
+impl Daemon {
+    /// Starts a graceful shutdown. Returns true if the daemon has to wait for a drain or for containers to stop.
+    pub(super) fn start_shutdown(&mut self) -> bool {
+        if self.leave.is_stopping_containers() {
+            tracing::info!(
+                "shutting down: waiting for this node's containers to stop; a second signal ends the daemon at once"
+            );
+            let _ = machine::sd_notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={}", CLEANUP_TIMEOUT.as_micros()));
+            self.is_shutting_down = true;
+            return true;
+        }
+        let wait = Duration::from_secs(self.config.drain_timeout);
+        match &mut self.member {
+            Some(member) if self.config.drain_on_exit => member.start_drain(wait),
+            Some(_) | None => return false,
+        }
+        tracing::info!(?wait, "shutting down: draining this node first; a second signal ends the daemon at once");
+        // The service manager's own timeout may be shorter.
+        let limit = (wait + STOP_TIMEOUT).as_micros();
+        let _ = machine::sd_notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={limit}"));
+        self.is_shutting_down = true;
+        true
+    }
+
+    /// Returns true once the node is drained or the wait for that is over, and logs the outcome.
+    pub(super) fn is_ready_to_exit(&self) -> bool {
+        let Some(member) = &self.member else { return !self.leave.is_stopping_containers() };
+        match member.drain_outcome() {
+            None => return false,
+            Some(DrainOutcome::Empty) => tracing::info!("no task is left on this node"),
+            Some(DrainOutcome::NoOtherNode) => {
+                tracing::warn!("no other node takes tasks; this node's tasks keep running")
+            }
+            Some(DrainOutcome::TimedOut(tasks)) => {
+                tracing::warn!(
+                    tasks,
+                    "failed to drain this node within --drain-timeout; its remaining tasks keep running"
+                );
+            }
+        }
+        true
+    }
+
+    /// Tells the other nodes that this one restarts, and gives the messages time to be sent.
+    pub(super) async fn announce_restart(&mut self) {
+        if let Some(member) = &mut self.member {
+            member.announce_leave(true);
+            member.perform_actions().await;
+            let _ = tokio::time::timeout(FLUSH_TIMEOUT, member.run_until_cancelled()).await;
+            member.close().await;
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Volume migration: downloads the volumes that other nodes offer to this one.
+
+use std::io;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::{Method, StatusCode, header};
+use axum::response::Response;
+use futures::{StreamExt, TryStreamExt};
+use shoal_api::{COPY_HEADER, read_error_message};
+use shoal_containers::moves::{MoveError, SourceClient, TarStream};
+use shoal_protocol::NodeId;
+
+use super::peer_api::call_peer;
+use crate::transport::TransportHandle;
+
+/// Timeout for a node to begin its response. Before that, the node checks who uses the volume, or writes to its disk.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Requests volumes from other nodes.
+pub(super) struct TransportSources(pub(super) TransportHandle);
+
+impl TransportSources {
+    async fn request(&self, node: NodeId, path: String) -> Result<Response, MoveError> {
+        let request =
+            Request::builder().method(Method::POST).uri(path).header(header::HOST, "shoal").body(Body::empty());
+        let request = request.map_err(|error| MoveError::Failed(error.to_string()))?;
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, call_peer(&self.0, node, request)).await;
+        let response = response.map_err(|_| MoveError::Unreachable(format!("node {node} does not answer")))?;
+        let response = response.map_err(|error| MoveError::Unreachable(error.message))?;
+        match response.status() {
+            status if status.is_success() => Ok(response),
+            StatusCode::NOT_FOUND => Err(MoveError::Unknown),
+            StatusCode::CONFLICT => Err(MoveError::InUse(read_error_message(response).await)),
+            StatusCode::SERVICE_UNAVAILABLE => Err(MoveError::Unreachable(read_error_message(response).await)),
+            _ => Err(MoveError::Failed(read_error_message(response).await)),
+        }
+    }
+}
+
+#[async_trait]
+impl SourceClient for TransportSources {
+    async fn files(&self, node: NodeId, ticket: &str, have: u64, last: bool) -> Result<(u64, TarStream), MoveError> {
+        let response =
+            self.request(node, format!("/shoal/moves/{ticket}/files?have={have}&last={}", u8::from(last))).await?;
+        let copy = response.headers().get(COPY_HEADER).and_then(|copy| copy.to_str().ok()?.parse().ok());
+        let copy =
+            copy.ok_or_else(|| MoveError::Failed(format!("node {node} sent the volume without a copy number")))?;
+        Ok((copy, response.into_body().into_data_stream().map_err(io::Error::other).boxed()))
+    }
+
+    async fn hand_over(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
+        self.request(node, format!("/shoal/moves/{ticket}/give")).await.map(drop)
+    }
+
+    async fn confirm(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
+        self.request(node, format!("/shoal/moves/{ticket}/confirm")).await.map(drop)
+    }
+
+    async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
+        self.request(node, format!("/shoal/moves/{ticket}/decline")).await.map(drop)
+    }
+}

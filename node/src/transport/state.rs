@@ -1,0 +1,198 @@
+//! The transport's shared state: the table of links, the admission policy, and pending changes for the event loop.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use shoal_control::core::Trust as ReplicatedTrust;
+use shoal_identity::{Certificate, Membership, Trust};
+use shoal_network::fair_semaphore::FairSemaphore;
+use shoal_protocol::{Level, NodeId, WallTime};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use super::link::{Link, STREAMS};
+use super::wire::Introduction;
+use super::{PeerInfo, Refusal, TransportError};
+
+/// Maximum number of addresses that wait to be dialled once. Further ones replace others.
+pub(super) const DIALS_MAX: usize = 64;
+
+/// The shared state. No lock is held across an `await`.
+#[derive(Debug)]
+pub(super) struct SharedState {
+    pub(super) node: NodeId,
+    pub(super) public_key: [u8; 32],
+    pub(super) listen: SocketAddr,
+    pub(super) advertise: SocketAddr,
+    pub(super) incarnation: u64,
+    pub(super) clock: fn() -> WallTime,
+    pub(super) closing: CancellationToken,
+    pub(super) changed: Notify,
+    /// The streams that this node has opened to others.
+    pub(super) opened: FairSemaphore<NodeId>,
+    /// The streams that others have opened to this node.
+    pub(super) accepted: FairSemaphore<NodeId>,
+    links: RwLock<BTreeMap<NodeId, Arc<Link>>>,
+    admission: RwLock<Admission>,
+    pending: Mutex<PendingChanges>,
+}
+
+/// The data that decides which nodes are admitted.
+#[derive(Debug, Default)]
+pub(super) struct Admission {
+    /// This node's membership in its cluster.
+    membership: Option<Membership>,
+    /// The roots and members in the replicated state.
+    replicated: ReplicatedTrust,
+    /// The result of combining both.
+    trust: Option<Trust>,
+    pub(super) banned: BTreeSet<NodeId>,
+}
+
+/// Changes that the owner has requested from the event loop. A newer request replaces an older one, so nothing queues
+/// up.
+#[derive(Debug, Default)]
+pub(super) struct PendingChanges {
+    pub(super) peers: Option<BTreeMap<NodeId, Vec<SocketAddr>>>,
+    pub(super) far: Option<BTreeSet<NodeId>>,
+    pub(super) dials: BTreeSet<SocketAddr>,
+    pub(super) recheck_admission: bool,
+    /// True if nodes that refused this one, or were refused, may be admitted now.
+    pub(super) retry: bool,
+    /// True if the present certificate is to be presented on all links.
+    pub(super) refresh_certificate: bool,
+}
+
+impl Admission {
+    pub(super) fn new(membership: Option<Membership>) -> Result<Self, TransportError> {
+        let mut admission = Self::default();
+        admission.set_membership(membership)?;
+        Ok(admission)
+    }
+
+    /// Replaces this node's membership.
+    pub(super) fn set_membership(&mut self, membership: Option<Membership>) -> Result<(), TransportError> {
+        self.trust = membership.as_ref().map(|own| Trust::from_state(own, &self.replicated)).transpose()?;
+        self.membership = membership;
+        Ok(())
+    }
+
+    /// Replaces the roots and members of the replicated state.
+    pub(super) fn set_replicated(&mut self, replicated: ReplicatedTrust) -> Result<(), TransportError> {
+        self.trust = self.membership.as_ref().map(|own| Trust::from_state(own, &replicated)).transpose()?;
+        self.replicated = replicated;
+        Ok(())
+    }
+
+    /// Returns the lowest level that a linked node has to know.
+    pub(super) fn level(&self) -> Level {
+        self.replicated.level.max(Level::FIRST)
+    }
+
+    /// Returns this node's membership and its trust in others; `None` outside of a cluster.
+    pub(super) fn credentials(&self) -> Option<(&Membership, &Trust)> {
+        self.membership.as_ref().zip(self.trust.as_ref())
+    }
+}
+
+impl SharedState {
+    pub(super) fn new(
+        public_key: [u8; 32],
+        listen: SocketAddr,
+        advertise: SocketAddr,
+        incarnation: u64,
+        clock: fn() -> WallTime,
+        admission: Admission,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            node: NodeId::from_public_key(&public_key),
+            public_key,
+            listen,
+            advertise,
+            incarnation,
+            clock,
+            closing: CancellationToken::new(),
+            changed: Notify::new(),
+            opened: FairSemaphore::new(STREAMS),
+            accepted: FairSemaphore::new(STREAMS),
+            links: RwLock::default(),
+            admission: RwLock::new(admission),
+            pending: Mutex::default(),
+        })
+    }
+
+    /// Verifies a peer's certificate and that the peer is not banned.
+    pub(super) fn admit(&self, certificate: &[u8], public_key: &[u8; 32]) -> Result<Certificate, Refusal> {
+        let admission = self.admission();
+        let (_, trust) = admission.credentials().ok_or(Refusal::NotInCluster)?;
+        // Checked first, so that a banned node is told the reason even if its certificate has expired.
+        if admission.banned.contains(&NodeId::from_public_key(public_key)) {
+            return Err(Refusal::Banned);
+        }
+        trust.verify(certificate, public_key, (self.clock)()).map_err(|error| Refusal::Certificate(error.to_string()))
+    }
+
+    /// Returns this node's part of a handshake; `None` outside of a cluster.
+    pub(super) fn introduction(&self) -> Option<Introduction> {
+        let admission = self.admission();
+        let certificate = admission.credentials()?.0.certificate.clone();
+        Some(Introduction { certificate, incarnation: self.incarnation, advertise: self.advertise })
+    }
+
+    pub(super) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
+        self.links.read().get(&node).cloned()
+    }
+
+    pub(super) fn links(&self) -> Vec<Arc<Link>> {
+        self.links.read().values().cloned().collect()
+    }
+
+    pub(super) fn insert_link(&self, link: Arc<Link>) {
+        let node = link.peer.certificate.node;
+        self.links.write().insert(node, link);
+    }
+
+    /// Removes a link unless another one has replaced it. Returns true if it was removed.
+    pub(super) fn remove_link(&self, link: &Link) -> bool {
+        let mut links = self.links.write();
+        let node = link.peer.certificate.node;
+        let is_current = links.get(&node).is_some_and(|current| current.connection == link.connection);
+        if is_current {
+            links.remove(&node);
+        }
+        is_current
+    }
+
+    pub(super) fn admission(&self) -> RwLockReadGuard<'_, Admission> {
+        self.admission.read()
+    }
+
+    pub(super) fn admission_mut(&self) -> RwLockWriteGuard<'_, Admission> {
+        self.admission.write()
+    }
+
+    /// Requests changes and wakes the event loop.
+    pub(super) fn change(&self, change: impl FnOnce(&mut PendingChanges)) {
+        change(&mut self.pending.lock());
+        self.changed.notify_one();
+    }
+
+    /// Takes the requested changes.
+    pub(super) fn take_changes(&self) -> PendingChanges {
+        std::mem::take(&mut *self.pending.lock())
+    }
+}
+
+/// Returns the public information about a link's peer.
+pub(super) fn peer_info(link: &Link) -> PeerInfo {
+    let certificate = link.certificate();
+    PeerInfo {
+        node: certificate.node,
+        granted: certificate.granted,
+        address: link.peer.advertise,
+        remote: link.remote,
+        round_trip: link.round_trip(),
+    }
+}

@@ -1,0 +1,196 @@
+//! Compares the throughput of several ways to the same kind of server in one run.
+//!
+//! The ways take turns in a changing order, because other programs may use the same cores meanwhile. Small answers over
+//! persistent connections are requested by `wrk`, since it needs little CPU time itself.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use shoal_tests::http;
+use shoal_tests::wait::wait_until;
+
+use super::median;
+
+/// Number of clients that open a new connection for each request.
+const CLIENTS: usize = 32;
+
+/// Numbers of threads and connections of `wrk`, divided among the addresses of a way.
+const WRK_THREADS: usize = 2;
+const WRK_CONNECTIONS: usize = 64;
+
+/// Number of clients that request large answers.
+const BULK_CLIENTS: usize = 2;
+
+/// Size of a large answer.
+const BULK_BYTES: usize = 64 << 20;
+
+/// Time for which each way is measured in a round, and number of rounds.
+const WINDOW: Duration = Duration::from_secs(2);
+pub(crate) const ROUNDS: usize = 5;
+
+/// Timeout of a request.
+pub(crate) const LIMIT: Duration = Duration::from_secs(10);
+
+/// The kind of requests, and the unit of their rate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// Small answers, each over a new connection, in requests per second.
+    New,
+    /// Small answers over persistent connections, in requests per second.
+    Kept,
+    /// Large answers, in megabytes per second.
+    Bulk,
+}
+
+impl Kind {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::New => "new",
+            Self::Kept => "kept",
+            Self::Bulk => "bulk",
+        }
+    }
+
+    pub(crate) fn unit(self) -> &'static str {
+        if self == Self::Bulk { "MB/s" } else { "requests/s" }
+    }
+}
+
+/// A way to reach servers, such as a published port or a proxy.
+pub(crate) struct Route {
+    pub(crate) name: &'static str,
+    /// Network namespace of the clients; `None` for that of this process.
+    pub(crate) namespace: Option<PathBuf>,
+    pub(crate) addresses: Vec<SocketAddr>,
+}
+
+/// Measures all ways in turn. Returns the median rate of each.
+pub(crate) fn compare(ways: &[Route], kind: Kind) -> Result<Vec<f64>> {
+    let mut rates = vec![Vec::new(); ways.len()];
+    for round in 0..ROUNDS {
+        for turn in 0..ways.len() {
+            let way = &ways[(round + turn) % ways.len()];
+            let measured = rate(way, kind, WINDOW).with_context(|| format!("{} {}", way.name, kind.name()))?;
+            rates[(round + turn) % ways.len()].push(measured);
+        }
+    }
+    let middle = |mut rates: Vec<f64>| {
+        rates.sort_by(f64::total_cmp);
+        median(&rates)
+    };
+    Ok(rates.into_iter().map(middle).collect())
+}
+
+/// Waits until requests succeed over each way.
+pub(crate) fn wait_open(ways: &[Route]) -> Result<()> {
+    ways.iter().try_for_each(|way| {
+        wait_until(way.name, LIMIT, || Ok(rate(way, Kind::New, Duration::from_millis(100)).is_ok())).map(drop)
+    })
+}
+
+/// Sends requests over one way for the time `window`. Returns the rate in [`Kind::unit`].
+fn rate(way: &Route, kind: Kind, window: Duration) -> Result<f64> {
+    let clients = match kind {
+        Kind::New => CLIENTS,
+        Kind::Kept => return rate_of_wrk(way, window),
+        Kind::Bulk => BULK_CLIENTS,
+    };
+    let done = AtomicUsize::new(0);
+    let start = Instant::now();
+    std::thread::scope(|scope| {
+        let work = |number: usize| {
+            let address = way.addresses[number % way.addresses.len()];
+            let done = &done;
+            scope.spawn(move || {
+                http::enter(way.namespace.as_deref())?;
+                let mut kept = None;
+                while start.elapsed() < window {
+                    done.fetch_add(send_request(address, kind, &mut kept)?, Ordering::Relaxed);
+                }
+                Ok(())
+            })
+        };
+        let threads: Vec<_> = (0..clients).map(work).collect();
+        threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|_| bail!("a client panicked")))
+    })?;
+    let count = done.load(Ordering::Relaxed) as f64 / start.elapsed().as_secs_f64();
+    Ok(if kind == Kind::Bulk { count / 1e6 } else { count })
+}
+
+/// Runs one `wrk` for each address of a way, for the whole seconds of `window`. Returns the sum of their requests per
+/// second.
+fn rate_of_wrk(way: &Route, window: Duration) -> Result<f64> {
+    let each = |number: usize| (number / way.addresses.len()).max(1);
+    let limits = [format!("-t{}", each(WRK_THREADS)), format!("-c{}", each(WRK_CONNECTIONS))];
+    let seconds = format!("-d{}s", window.as_secs());
+    let start = |address: &SocketAddr| {
+        let mut command = Command::new("wrk");
+        command.args(&limits).args([&seconds, &format!("http://{address}/health")]);
+        command.stdout(Stdio::piped()).spawn().context("failed to start wrk: install the Debian package 'wrk'")
+    };
+    let started =
+        http::in_namespace(way.namespace.as_deref(), || Ok(way.addresses.iter().map(start).collect::<Vec<_>>()))?;
+    let mut rates = 0.0;
+    for child in started {
+        let output = child?.wait_with_output()?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        ensure!(output.status.success(), "wrk failed: {text}");
+        ensure!(!text.contains("Non-2xx") && !text.contains("Socket errors"), "requests failed: {text}");
+        let rate = text.lines().find_map(|line| line.strip_prefix("Requests/sec:")).context("wrk says no rate")?;
+        rates += rate.trim().parse::<f64>()?;
+    }
+    Ok(rates)
+}
+
+/// Sends one request and reads its answer. Returns the size of a large answer in bytes, and 1 for a small one.
+fn send_request(address: SocketAddr, kind: Kind, kept: &mut Option<TcpStream>) -> Result<usize> {
+    let mut stream = match kept.take() {
+        Some(stream) => stream,
+        None => {
+            let stream = TcpStream::connect_timeout(&address, LIMIT)?;
+            stream.set_nodelay(true)?;
+            stream.set_read_timeout(Some(LIMIT))?;
+            stream
+        }
+    };
+    let path = if kind == Kind::Bulk { format!("/bytes?n={BULK_BYTES}") } else { "/health".to_owned() };
+    let connection = if kind == Kind::Bulk { "keep-alive" } else { "close" };
+    stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: bench\r\nConnection: {connection}\r\n\r\n").as_bytes())?;
+    let body = read_answer(&mut stream)?;
+    if kind == Kind::Bulk {
+        *kept = Some(stream);
+        return Ok(body);
+    }
+    Ok(1)
+}
+
+/// Reads one answer, whose status has to be 200. Returns the size of its body in bytes.
+fn read_answer(stream: &mut TcpStream) -> Result<usize> {
+    let mut buffer = vec![0; 64 << 10];
+    let mut filled = 0;
+    let end = loop {
+        let read = stream.read(&mut buffer[filled..])?;
+        ensure!(read > 0, "the connection ended");
+        filled += read;
+        if let Some(end) = buffer[..filled].windows(4).position(|window| window == b"\r\n\r\n") {
+            break end + 4;
+        }
+        ensure!(filled < buffer.len(), "the answer's head has no end");
+    };
+    let head = String::from_utf8_lossy(&buffer[..end]).to_lowercase();
+    ensure!(head.starts_with("http/1.1 200"), "{head}");
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).context("no length")?;
+    let length: usize = length.trim().parse()?;
+    let mut left = length.checked_sub(filled - end).context("more than was announced")?;
+    while left > 0 {
+        let read = stream.read(&mut buffer)?;
+        ensure!(read > 0, "the connection ended");
+        left = left.checked_sub(read).context("more than was announced")?;
+    }
+    Ok(length)
+}

@@ -87,6 +87,12 @@ pub struct PlannedNetwork {
     pub local_containers: BTreeMap<Ipv4Addr, TaskId>,
     /// Virtual addresses of services with the addresses of the tasks behind them; empty if no task is healthy.
     pub services: BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
+    /// Addresses of this node's tasks with the virtual address of their service. While that has no healthy task, it
+    /// leads each task back to itself, so that a health check which calls the service can succeed.
+    pub hairpins: BTreeMap<Ipv4Addr, Ipv4Addr>,
+    /// For tasks of this node, the names of their own service that their health check calls, in lower case. They
+    /// resolve to the task's own address, so that no other replica answers its check.
+    pub checked_names: BTreeMap<TaskId, BTreeMap<String, BTreeSet<Ipv4Addr>>>,
     /// Names in lower case with the addresses that they resolve to: one virtual address, or those of tasks.
     pub names: BTreeMap<String, BTreeSet<Ipv4Addr>>,
     /// Host names of containers in lower case with their addresses. A service of the same name takes precedence.
@@ -131,6 +137,8 @@ impl PlannedNetwork {
             mtu: MTU_DEFAULT,
             local_containers: BTreeMap::new(),
             services: BTreeMap::new(),
+            hairpins: BTreeMap::new(),
+            checked_names: BTreeMap::new(),
             names: BTreeMap::new(),
             hosts: BTreeMap::new(),
             tasks: BTreeMap::new(),
@@ -235,7 +243,10 @@ impl Plan {
         let stack = self.stacks.get(&client);
         let mut networks: Vec<&PlannedNetwork> = self.networks_of(client).collect();
         networks.sort_by_key(|network| (stack != Some(&network.stack), &network.name));
-        let services = networks.iter().find_map(|network| network.find(&network.names, &name));
+        let services = networks.iter().find_map(|network| {
+            let checked = network.checked_names.get(&client).and_then(|names| network.find(names, &name));
+            checked.or_else(|| network.find(&network.names, &name))
+        });
         let found = services.or_else(|| networks.iter().find_map(|network| network.find(&network.hosts, &name)));
         found.map_or(Lookup::Unknown, |addresses| Lookup::Addresses(addresses.iter().copied().collect()))
     }

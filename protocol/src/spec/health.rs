@@ -8,6 +8,9 @@ use super::is_zero;
 /// The shortest interval or timeout in nanoseconds. Source: SwarmKit, `minimumDuration`.
 const NANOS_MIN: u64 = 1_000_000;
 
+/// What precedes a host name in a command line.
+const HOST_PREFIXES: [&str; 7] = ["://", "@", "/dev/tcp/", " -h", " -h ", " --host ", "host="];
+
 /// The health check of a container. Empty texts and zeros mean the image's own setting, else Docker's default.
 ///
 /// Source: Docker Engine API v1.50, `HealthConfig`.
@@ -34,6 +37,24 @@ pub struct Healthcheck {
     pub start_interval: u64,
 }
 
+impl Healthcheck {
+    /// Returns true if the command names `host` as a server: in a URL, before a port, or after `-h` or `--host`. Other
+    /// mentions do not count, because programs, users and databases are often named like their service.
+    pub fn calls_host(&self, host: &str) -> bool {
+        let command = self.test.join(" ").to_ascii_lowercase().replace(['"', '\''], "");
+        let is_in_name = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
+        command.match_indices(&host.to_ascii_lowercase()).any(|(start, found)| {
+            let before = &command[..start];
+            let after = &command[start + found.len()..];
+            let port = after.strip_prefix([':', ' ']).and_then(|rest| rest.split([' ', '/', ';', '|', ')']).next());
+            let has_port = port.is_some_and(|port| port.parse::<u16>().is_ok());
+            let is_user = after.split([' ', '/']).next().is_some_and(|rest| rest.contains('@'));
+            let has_prefix = HOST_PREFIXES.iter().any(|prefix| before.ends_with(prefix));
+            (has_prefix || has_port && !before.ends_with(is_in_name)) && !after.starts_with(is_in_name) && !is_user
+        })
+    }
+}
+
 /// Checks a spec's health check. Error texts are SwarmKit's where it has them.
 pub(super) fn validate(check: &Healthcheck) -> Result<(), SpecError> {
     for (name, nanos) in [
@@ -57,6 +78,25 @@ pub(super) fn validate(check: &Healthcheck) -> Result<(), SpecError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_counts_as_a_host_only_where_a_server_is_named() {
+        for (command, want) in [
+            ("curl -f http://DB/health", true),
+            ("node -e \"fetch('http://db:3000/')\"", true),
+            ("wget -q db:80/ready", true),
+            ("nc -z db 5432 || exit 1", true),
+            ("pg_isready -h 'db'", true),
+            ("psql postgres://user@db/shop", true),
+            ("psql postgres://db:secret@localhost/db", false),
+            ("pg_isready -U db 2>/dev/null", false),
+            ("db members", false),
+            ("curl http://db.example.test:80 mydb:80 tasks.db:80", false),
+        ] {
+            let check = Healthcheck { test: vec!["CMD-SHELL".to_owned(), command.to_owned()], ..Default::default() };
+            assert_eq!(check.calls_host("Db"), want, "{command}");
+        }
+    }
 
     #[test]
     fn checks_of_dockers_client_are_read_and_nonsense_refused() {

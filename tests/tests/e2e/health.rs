@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
+use shoal_containers::conformance::TestImage;
 use shoal_tests::lab::{Driver, IMAGE, Lab};
 use shoal_tests::load::Load;
 use shoal_tests::shoal::text;
@@ -100,6 +101,61 @@ fn on_docker(lab: &Lab) -> Result<()> {
     create(lab)?;
     wait_well(lab, REPLICAS, &[])?;
     update(lab, RATE_ON_DOCKER)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_check_may_call_its_own_service() -> Result<()> {
+    let cluster = formed(1)?;
+    check(&cluster, self_calling_checks(&cluster))
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine"]
+fn a_check_may_call_its_own_service_on_docker() -> Result<()> {
+    let cluster = cluster(1, Driver::Docker, |_| {})?;
+    cluster.form()?;
+    check(&cluster, self_calling_checks(&cluster))
+}
+
+fn self_calling_checks(lab: &Lab) -> Result<()> {
+    let shoal = lab.node(1).shoal();
+    let image = TestImage::build()?;
+    let archive = lab.node(1).dir().join("busybox.tar");
+    std::fs::write(&archive, &image.archive)?;
+    shoal.ok(&["image", "load", "-i", &archive.to_string_lossy()])?;
+    shoal.ok(&["network", "create", "-d", "overlay", "app"])?;
+    // Each task serves its slot number, and logs what its check is answered.
+    let server = "echo $SHOAL_TASK_SLOT >/tmp/index.html; exec busybox httpd -f -h /tmp";
+    for (name, flags, host, verdict) in [
+        ("named", "--replicas 2", "named.example.test", "[ $answer = 1 ]"),
+        ("direct", "--endpoint-mode dnsrr", "direct", "true"),
+        ("hidden", "--hostname Other.Test", "$SHOAL_SERVICE_NAME", "true"),
+        ("failing", "", "$SHOAL_SERVICE_NAME", "false"),
+    ] {
+        let check = format!(
+            "answer=$(wget -qO- http://{host}/) && echo $SHOAL_TASK_SLOT got $answer >/proc/1/fd/1 && {verdict}"
+        );
+        let flags = format!(
+            "service create --detach --name {name} --network name=app,alias={name}.Example.test --stop-signal KILL \
+             --health-interval 1s --health-retries 1000 {flags}"
+        );
+        let rest = ["--health-cmd", &check, &image.reference, "sh", "-c", server];
+        shoal.ok(&flags.split_whitespace().chain(rest).collect::<Vec<_>>())?;
+    }
+    let call = |host: &str| shoal.ok(&["exec", "direct.1", "wget", "-qO-", &format!("http://{host}/")]);
+    for host in ["tasks.direct", "hidden", "other.test", "NAMED.example.test"] {
+        wait_until(&format!("{host} is healthy"), WAIT, || Ok(call(host)?.trim() == "1"))?;
+    }
+    let logged = |service, line| anyhow::Ok(shoal.ok(&["service", "logs", "--raw", service])?.matches(line).count());
+    let before = logged("named", "2 got 2")?;
+    wait_until("a task checks itself beside a healthy one", WAIT, || Ok(logged("named", "2 got 2")? > before + 1))?;
+    wait_until("an unhealthy task reaches itself", WAIT, || Ok(logged("failing", "1 got 1")? > 0))?;
+    for _ in 0..8 {
+        ensure!(call("named")?.trim() == "1", "an unhealthy replica answered another service");
+    }
+    ensure!(call("failing").is_err(), "a service without a healthy task answered another one");
+    Ok(())
 }
 
 /// Replaces all tasks under load, once in each order.

@@ -89,10 +89,13 @@ pub fn plan(
         if !stack.is_empty() {
             plan.stacks.insert(task.id, stack);
         }
+        let template = templates.get(&task.id).and_then(|template| template.as_deref().ok());
+        if let Some(template) = template {
+            add_routes_to_self(&mut plan, service, task.id, template, store);
+        }
         let mut networks =
             plan.networks.values().filter(|network| network.local_containers.values().any(|here| *here == task.id));
-        let servers = templates.get(&task.id).and_then(|template| template.as_ref().ok());
-        let servers = servers.map_or(&[][..], |template| &template.container_spec.dns.nameservers);
+        let servers = template.map_or(&[][..], |template| &template.container_spec.dns.nameservers);
         if networks.all(|network| network.is_internal) && task.ports.is_empty() {
             plan.servers.insert(task.id, Vec::new());
         } else if !servers.is_empty() {
@@ -100,6 +103,23 @@ pub fn plan(
         }
     }
     plan
+}
+
+/// Lets a task of this node reach itself by the names of its service, although it may not be healthy.
+fn add_routes_to_self(plan: &mut Plan, service: ServiceId, task: TaskId, template: &TaskTemplate, store: &Store) {
+    let check = template.container_spec.healthcheck.as_ref();
+    for attachment in &template.networks {
+        let Ok(id) = attachment.target.parse() else { continue };
+        let Some(network) = plan.networks.get_mut(&id) else { continue };
+        let Some((&address, _)) = network.local_containers.iter().find(|(_, owner)| **owner == task) else { continue };
+        if let Some(virtual_address) = store.shares(id).and_then(|shares| shares.services.get(&service)) {
+            network.hairpins.insert(address, *virtual_address);
+        }
+        let names = attachment.aliases.iter().chain(store.service_spec(service).map(|spec| &spec.name));
+        for name in names.filter(|name| check.is_some_and(|check| check.calls_host(name))) {
+            network.checked_names.entry(task).or_default().insert(name.to_ascii_lowercase(), [address].into());
+        }
+    }
 }
 
 /// Returns the addresses of containers that have ended or were lost, unless another container has the address now.

@@ -6,6 +6,8 @@
 //! itself, and their conntrack entries must be deleted once there is a task. The router's own packets to other nodes
 //! use a local container's address as their source, because all routers share the gateway address.
 //!
+//! A virtual address without a healthy task leads the service's own tasks back to themselves, for their health checks.
+//!
 //! IPv6 has a table of its own with the same rules, for the IPv6 addresses that belong to the IPv4 ones.
 //!
 //! Changes touch sets and maps alone, so they are short however many services there are.
@@ -24,7 +26,7 @@ use super::egress::{self, EGRESS_MARK, Egress};
 use super::tun;
 
 /// The sets and maps of the table, with their declarations. All data that changes is in them.
-const SETS: [(&str, &str); 10] = [
+const SETS: [(&str, &str); 11] = [
     ("same", "set same { type ipv4_addr . ipv4_addr; flags interval;"),
     ("own", "map own { type ipv4_addr . ipv4_addr : ipv4_addr;"),
     ("gone", "set gone { type ipv4_addr;"),
@@ -32,6 +34,7 @@ const SETS: [(&str, &str); 10] = [
     ("gateways", "map gateways { type ipv4_addr : ipv4_addr;"),
     ("tasks", "map tasks { typeof ip daddr . numgen random mod 2 : ip daddr;"),
     ("services", "map services { type ipv4_addr : verdict;"),
+    ("hairpins", "map hairpins { type ipv4_addr . ipv4_addr : ipv4_addr;"),
     ("inside", "map inside { type ipv4_addr : ipv4_addr;"),
     ("outside", "map outside { type ipv4_addr : ipv4_addr;"),
     ("leaving", "map leaving { type ipv4_addr : mark;"),
@@ -128,6 +131,8 @@ impl Table {
             "marks",
             network.services.keys().map(|service| format!("{} : {}", text_of(service), mark(*service))),
         );
+        let hairpin = |(task, service)| format!("{0} . {1} : {0}", text_of(task), text_of(service));
+        self.extend("hairpins", network.hairpins.iter().map(hairpin));
         for (service, tasks) in network.services.iter().filter(|(_, tasks)| !tasks.is_empty()) {
             let service = text_of(service);
             let count = tasks.len();
@@ -174,7 +179,7 @@ impl Table {
              iifname \"{tunnel}\" accept; iifname \"{machine}\" accept;\n\
              ip saddr . ip daddr @same accept; meta mark set ip saddr map @leaving; }}\n\
              chain prerouting {{ type nat hook prerouting priority -100; iifname \"{machine}\" dnat to ip daddr map @inside;\n\
-             meta mark {EGRESS_MARK} accept; ip daddr vmap @services; }}\n\
+             meta mark {EGRESS_MARK} accept; ip daddr vmap @services; dnat to ip saddr . ip daddr map @hairpins; }}\n\
              chain postrouting {{ type nat hook postrouting priority 100; oifname \"{machine}\" snat to ip saddr map @outside;\n\
              snat to ip saddr . ip daddr map @own;\n\
              oifname \"{tunnel}\" snat to ip saddr map @gateways; }}\n\

@@ -55,6 +55,10 @@ impl Level {
     /// ([`crate::spec::ContainerSpec::resolved_images`]).
     pub const RESOLVED_IMAGES: Level = Level(4);
 
+    /// From this level on, a service can be privileged, and have devices and tmpfs options
+    /// ([`crate::spec::ContainerSpec::extended_setting`]).
+    pub const EXTENDED_SETTINGS: Level = Level(4);
+
     /// Returns the level of a version such as `0.2.0`; `None` if this version does not know it.
     pub fn from_version(version: &str) -> Option<Level> {
         let mut numbers = version.split('.').map(str::parse::<u16>);

@@ -7,7 +7,8 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use shoal_protocol::spec::container::{CAPABILITY_ALL, HOST_GATEWAY, Ulimit};
-use shoal_protocol::spec::{ContainerSpec, LogDriver, TaskTemplate};
+use shoal_protocol::spec::mount::clean_path;
+use shoal_protocol::spec::{ContainerSpec, DeviceMapping, LogDriver, TaskTemplate};
 
 use super::optional::set;
 use super::security::SecurityOption;
@@ -25,6 +26,9 @@ pub(crate) struct SettingArgs {
     /// Allocate a pseudo-TTY
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     tty: Option<bool>,
+    /// Give containers all capabilities and devices of their node
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    privileged: Option<bool>,
     /// Add Linux capabilities
     #[arg(long, value_name = "CAPABILITY")]
     cap_add: Vec<String>,
@@ -69,6 +73,9 @@ pub(crate) struct NewSettingArgs {
     /// Ulimit options (name=soft[:hard])
     #[arg(long, value_name = "ULIMIT")]
     ulimit: Vec<UlimitFlag>,
+    /// Add a device of the node (source[:target][:permissions])
+    #[arg(long, value_name = "DEVICE")]
+    device: Vec<DeviceMapping>,
 }
 
 /// Container flags of `service update`, which add and remove single items.
@@ -116,6 +123,12 @@ pub(crate) struct ChangedSettingArgs {
     /// Remove a ulimit option
     #[arg(long, value_name = "NAME")]
     ulimit_rm: Vec<String>,
+    /// Add or update a device of the node (source[:target][:permissions])
+    #[arg(long, value_name = "DEVICE")]
+    device_add: Vec<DeviceMapping>,
+    /// Remove a device by its target path
+    #[arg(long, value_name = "PATH")]
+    device_rm: Vec<String>,
 }
 
 /// A `NAME=VALUE` flag; a name alone has an empty value.
@@ -186,6 +199,7 @@ impl SettingArgs {
         let container = &mut template.container_spec;
         container.init = self.init.or(container.init);
         set(&mut container.tty, self.tty);
+        set(&mut container.privileged, self.privileged);
         set(&mut container.oom_score_adj, self.oom_score_adj);
         self.apply_capabilities(container);
         for option in &self.security_opt {
@@ -251,6 +265,7 @@ impl NewSettingArgs {
             host_add: self.host,
             sysctl_add: self.sysctl,
             ulimit_add: self.ulimit,
+            device_add: self.device,
             ..ChangedSettingArgs::default()
         };
         rest.apply(container);
@@ -269,6 +284,15 @@ impl ChangedSettingArgs {
         container.sysctls.extend(self.sysctl_add.iter().map(|Pair(name, value)| (name.clone(), value.clone())));
         container.sysctls.retain(|name, _| !self.sysctl_rm.contains(name));
         self.apply_ulimits(&mut container.ulimits);
+        self.apply_devices(&mut container.devices);
+    }
+
+    fn apply_devices(&self, devices: &mut Vec<DeviceMapping>) {
+        devices.retain(|device| !self.device_rm.iter().any(|target| clean_path(target) == device.target()));
+        for new in &self.device_add {
+            devices.retain(|device| device.target() != new.target());
+            devices.push(new.clone());
+        }
     }
 
     fn apply_hosts(&self, hosts: &mut Vec<String>) {
@@ -370,6 +394,12 @@ mod tests {
             (json!({"Init": true}), "--init=false", json!({"Init": false})),
             (json!({"Groups": ["b", "c"]}), "--group-rm c --group-add a", json!({"Groups": ["a", "b"]})),
             (json!({"Groups": ["c"]}), "--group-rm c", json!({})),
+            (json!({"Privileged": true}), "--privileged=false", json!({})),
+            (
+                json!({"Devices": [{"PathOnHost": "/dev/a"}, {"PathOnHost": "/dev/b"}]}),
+                "--device-rm /dev/a --device-add /dev/c:/dev/b:r",
+                json!({"Devices": [{"PathOnHost": "/dev/c", "PathInContainer": "/dev/b", "CgroupPermissions": "r"}]}),
+            ),
             (
                 json!({"Hosts": ["1.1.1.1 a", "2.2.2.2 a", "3.3.3.3 b"]}),
                 "--host-rm a:2.2.2.2 --host-rm b --host-add c:4.4.4.4",

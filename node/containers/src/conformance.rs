@@ -26,6 +26,7 @@ mod health;
 mod image_removal;
 mod mounts;
 mod network;
+mod privileges;
 mod process_environment;
 mod secrets;
 mod settings;
@@ -87,6 +88,7 @@ pub async fn run_isolated(driver: &dyn Driver, node: &NodeIdentity, image: &Test
     suite.process_environment().await.context("programs")?;
     suite.node_networks().await.context("networks of the node")?;
     suite.mounts().await.context("mounts")?;
+    suite.privileges().await.context("privileges")?;
     suite.files().await.context("secrets and configs")?;
     suite.health_inside().await.context("health inside")?;
     suite.stats().await.context("what it uses")?;

@@ -37,8 +37,8 @@ use tokio::sync::OnceCell;
 use crate::driver::standalone::StandaloneContainers;
 use crate::driver::volumes::Volumes;
 use crate::driver::{
-    Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, PullProgress, RemovedImage,
-    remove_all,
+    Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, MISSING_DEVICE, PullProgress,
+    RemovedImage, remove_all,
 };
 
 use self::egress::NodeBridge;
@@ -345,6 +345,7 @@ impl Driver for DockerDriver {
         await_attach::await_client(&self.long_timeout, &id, &self.inspect(task, &id).await?).await;
         if let Err(error) = self.docker.start_container(&id, None).await {
             return Err(match status(&error) {
+                Some(_) if error.to_string().contains(MISSING_DEVICE) => DriverError::Refused(message(error)),
                 Some(400) => DriverError::Invalid(message(error)),
                 Some(_) if is_port_conflict(&error) => DriverError::Refused(message(error)),
                 Some(_) | None => self.task_error(task, "failed to start container", error),

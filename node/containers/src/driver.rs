@@ -178,6 +178,9 @@ pub fn missing_source_message(source: &str) -> String {
     format!("invalid mount config for type \"bind\": bind source path does not exist: {source}")
 }
 
+/// The beginning of Docker's message for a device that a node lacks.
+pub const MISSING_DEVICE: &str = "error gathering device information while adding custom device";
+
 /// The exit status of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exit {

@@ -154,12 +154,12 @@ impl EmbeddedDriver {
     }
 
     /// Checks that this node can run a container, and combines its plan with its image.
-    fn resolve(&self, plan: &ContainerPlan, is_privileged: bool) -> Result<Bundle, DriverError> {
+    fn resolve(&self, plan: &ContainerPlan) -> Result<Bundle, DriverError> {
         if let Some(host_problem) = &self.host_problem {
             return Err(DriverError::Refused(host_problem.clone()));
         }
         volumes::check(plan)?;
-        settings::check(plan, is_privileged)?;
+        settings::check(plan)?;
         let image = self.storage.images.find(&plan.spec.image).map_err(|error| self.storage.image_error(error))?;
         resolve::resolve(plan, &image, &self.config, self.network.subnet()).map(|bundle| self.confinement.apply(bundle))
     }
@@ -247,7 +247,7 @@ impl Driver for EmbeddedDriver {
             Err(DriverError::NoSuchTask(_)) => {}
             Err(error) => return Err(error),
         }
-        let resolved = self.resolve(plan, false)?;
+        let resolved = self.resolve(plan)?;
         let bundle = Bundle { address: self.allocate_address()?, ..resolved };
         if let Err(error) = bundle::store(&self.storage.containers, &bundle) {
             self.release_address(bundle.address);

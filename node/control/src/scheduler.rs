@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use shoal_protocol::spec::{
-    Availability, Constraint, GenericResources, Mount, NodeSpec, Platform, PortConfig, PublishedPort, Reservations,
-    SpreadKey, TaskTemplate, generic,
+    Availability, Constraint, GenericResources, LogDriver, Mount, NodeSpec, Platform, PortConfig, PublishedPort,
+    Reservations, SpreadKey, TaskTemplate, generic,
 };
 use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
@@ -342,13 +342,10 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Returns whether a template uses a feature that the embedded driver lacks. Has to match the driver's own checks.
+/// Returns whether a template uses a log or volume plugin, which the embedded driver lacks.
 fn needs_engine(template: &TaskTemplate) -> bool {
-    let has_own_log = template
-        .log_driver
-        .as_ref()
-        .is_some_and(|driver| !["", "json-file", "local", "none"].contains(&driver.name.as_str()));
-    has_own_log || template.container_spec.mounts.iter().any(Mount::needs_engine)
+    template.log_driver.as_ref().is_some_and(LogDriver::needs_engine)
+        || template.container_spec.mounts.iter().any(Mount::needs_engine)
 }
 
 /// Chooses the node for one task, or returns how many nodes each filter refused. The task is not counted yet. This

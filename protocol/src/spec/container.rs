@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use super::device::{self, DeviceMapping};
 use super::error::{SpecError, invalid, unsupported};
 use super::{ConfigReference, Healthcheck, Maybe, Mount, SecretReference, is_zero};
 use crate::json::Unsupported;
@@ -108,7 +109,7 @@ pub struct ContainerSpec {
     /// Labels of the container.
     #[serde(skip_serializing_if = "is_zero")]
     pub labels: BTreeMap<String, String>,
-    /// Entrypoint; replaces that of the image.
+    /// Entrypoint; replaces that of the image, and its command. A single empty word only removes the entrypoint.
     #[serde(skip_serializing_if = "is_zero")]
     pub command: Vec<String>,
     /// Command; replaces that of the image.
@@ -185,6 +186,12 @@ pub struct ContainerSpec {
     /// Adjustment of the kernel's choice of processes to kill when memory runs out, from -1000 to 1000.
     #[serde(skip_serializing_if = "is_zero")]
     pub oom_score_adj: i32,
+    /// True if the container has all capabilities and devices, and no confinement. Swarm's spec lacks this field.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub privileged: bool,
+    /// Devices of the node that the container may use. Swarm's spec lacks this field.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub devices: Vec<DeviceMapping>,
 }
 
 /// The restrictions of a container's privileges.
@@ -366,6 +373,7 @@ pub(super) fn validate(settings: &ContainerSpec) -> Result<(), SpecError> {
             }
         }
     }
+    device::validate(&settings.devices)?;
     for name in settings.capability_add.iter().chain(&settings.capability_drop) {
         if capability(name).is_none() {
             return invalid(format!("invalid capability: {name:?}"));
@@ -460,6 +468,7 @@ mod tests {
             r#"{"Ulimits":[{"Name":"nofile","Soft":2,"Hard":1}]}"#,
             r#"{"Ulimits":[{"Name":"nofile","Soft":-1,"Hard":1}]}"#,
             r#"{"OomScoreAdj":1001}"#,
+            r#"{"Devices":[{"PathInContainer":"/dev/a"}]}"#,
             r#"{"Groups":[""]}"#,
             r#"{"Hosts":["1.2.3.4"]}"#,
             r#"{"Hosts":["h 1.2.3.4"]}"#,

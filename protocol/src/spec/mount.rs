@@ -8,6 +8,10 @@ use super::error::{SpecError, invalid, unsupported};
 use super::is_zero;
 use crate::json::Unsupported;
 
+mod tmpfs;
+
+pub use tmpfs::TmpfsOptions;
+
 /// Upper bound on the mounts of one container.
 pub const MOUNTS_MAX: usize = 256;
 
@@ -171,22 +175,6 @@ pub struct VolumeDriver {
     pub options: BTreeMap<String, String>,
 }
 
-/// Settings of a tmpfs.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub struct TmpfsOptions {
-    /// Size in bytes; 0 means half of the node's memory.
-    #[serde(skip_serializing_if = "is_zero")]
-    pub size_bytes: u64,
-    /// Permission bits of its root directory, such as 0o1777. 0 means those of the image's directory at the target, or
-    /// else 0o1777.
-    #[serde(skip_serializing_if = "is_zero")]
-    pub mode: u32,
-    /// Further mount options; not supported.
-    #[serde(skip_serializing)]
-    pub options: Unsupported,
-}
-
 impl Mount {
     /// Returns the same mount with its paths normalised as Docker does. A valid mount stays valid.
     #[must_use]
@@ -324,13 +312,11 @@ impl Mount {
     /// clients have to call this too.
     pub fn refuse_unsupported(&self) -> Result<(), SpecError> {
         let bind = self.bind_options.clone().unwrap_or_default();
-        let tmpfs = self.tmpfs_options.clone().unwrap_or_default();
         let parts = [
             (self.image_options, "mounts of type 'image' are"),
             (self.cluster_options, "mounts of type 'cluster' are"),
             (bind.read_only_non_recursive, "a bind mount that is read-only in part is"),
             (bind.read_only_force_recursive, "the bind option 'readonly' is"),
-            (tmpfs.options, "additional tmpfs options are"),
         ];
         parts.into_iter().find(|(part, _)| part.is_set).map_or(Ok(()), |(_, what)| unsupported(what))
     }
@@ -358,13 +344,7 @@ fn validate_options(mount: &Mount) -> Result<(), SpecError> {
             }
         }
     }
-    match &mount.tmpfs_options {
-        Some(options) if options.mode > 0o7777 => invalid(format!("invalid tmpfs mode {:o}", options.mode)),
-        Some(options) if i64::try_from(options.size_bytes).is_err() => {
-            invalid(format!("invalid tmpfs size {}", options.size_bytes))
-        }
-        Some(_) | None => Ok(()),
-    }
+    mount.tmpfs_options.iter().try_for_each(TmpfsOptions::validate)
 }
 
 #[cfg(test)]

@@ -188,6 +188,9 @@ fn container(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
     for mount in &spec.mounts {
         writeln!(text, " Target:\t{}\n  Source:\t{}", mount.target, mount.source)?;
         writeln!(text, "  ReadOnly:\t{}\n  Type:\t\t{}", mount.read_only, mount.kind.name())?;
+        if let Some(tmpfs) = mount.tmpfs_options.as_ref().filter(|tmpfs| !tmpfs.options.is_empty()) {
+            writeln!(text, "  Options:\t{}", tmpfs.mount_options().join(","))?;
+        }
     }
     for (kind, heading) in [(Kind::Config, "Configs:"), (Kind::Secret, "Secrets:")] {
         let files: Vec<_> = spec.files().filter(|file| file.kind == kind).collect();
@@ -203,6 +206,15 @@ fn container(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
 }
 
 fn settings(text: &mut String, settings: &ContainerSpec) -> std::fmt::Result {
+    if settings.privileged {
+        writeln!(text, " Privileged:\ttrue")?;
+    }
+    if !settings.devices.is_empty() {
+        writeln!(text, "Devices:")?;
+    }
+    for device in &settings.devices {
+        writeln!(text, " {device}")?;
+    }
     let add = &settings.capability_add;
     let drop = &settings.capability_drop;
     if !add.is_empty() || !drop.is_empty() {
@@ -312,6 +324,8 @@ mod tests {
         let service: Service = shoal_protocol::json::read_value(json!({"ID": "zw28l6ocpszcx94qkcx0wpr9u", "Spec": {"Name": "web",
             "Labels": {"team": "shop"}, "TaskTemplate": {"ContainerSpec": {"Image": "lab/web:1", "Command": ["web"],
             "Args": ["-p", "80"], "Env": ["A=1", "B=2"], "Dir": "/srv", "User": "web",
+            "Privileged": true, "Devices": [{"PathOnHost": "/dev/dri"}],
+            "Mounts": [{"Type": "tmpfs", "Target": "/t", "TmpfsOptions": {"Options": [["exec"], ["uid", "7"]]}}],
             "Secrets": [{"File": {"Name": "sec1"}, "SecretID": "a", "SecretName": "sec1"}, {"File": {"Name": "/run/s"},
             "SecretID": "a", "SecretName": "sec1"}], "Configs": [{"File": {"Name": "/c.txt"}, "ConfigID": "b",
             "ConfigName": "con1"}], "Healthcheck": {"Test": ["CMD-SHELL", "wget -q localhost"], "Interval":

@@ -102,7 +102,8 @@ pub(crate) async fn create_in(
         return Err(ApiError::invalid("No exec command specified"));
     }
     // In a container with all capabilities, every process has them anyway, so `--privileged` adds nothing.
-    let has_all = container.plan.spec.capability_add.iter().any(|name| capability(name) == Some(CAPABILITY_ALL));
+    let spec = &container.plan.spec;
+    let has_all = spec.privileged || spec.capability_add.iter().any(|name| capability(name) == Some(CAPABILITY_ALL));
     if config.privileged && !has_all {
         let instead =
             "an exec process has the capabilities of its container, which 'docker service update --cap-add' extends";

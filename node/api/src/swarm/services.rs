@@ -20,6 +20,7 @@ use crate::server::query;
 use crate::snapshot::{Selector, ServiceView, SnapshotQuery};
 use crate::{Api, ApiError, logs, name_generator};
 
+mod extensions;
 pub(crate) mod resolve_image;
 
 /// Returns the routes below `/services`.
@@ -130,8 +131,9 @@ pub(crate) async fn update(
         "previous" => true,
         other => return Err(ApiError::invalid(format!("unrecognized rollback option {other}"))),
     };
-    let spec: ServiceSpec = query::json_body(&body)?;
+    let mut spec: ServiceSpec = query::json_body(&body)?;
     let (_, service) = api.service(&name, false).await?;
+    let kept = extensions::keep_omitted(&mut spec, &service.spec, &headers, &body).filter(|_| !rollback);
     let (spec, image_warning) = if rollback {
         Default::default() // the lease holder uses the previous spec
     } else {
@@ -150,7 +152,7 @@ pub(crate) async fn update(
     let write = Write::UpdateService { id: service.id, version, spec, rollback, credentials };
     let written = api.backend.write(write).await?;
     api.wait_for_service(service.id, written.index).await;
-    let warnings: Vec<_> = login.warning.into_iter().chain(image_warning).chain(written.warnings).collect();
+    let warnings: Vec<_> = login.warning.into_iter().chain(kept).chain(image_warning).chain(written.warnings).collect();
     Ok(Json(Updated { warnings: Some(warnings).filter(|warnings| !warnings.is_empty()) }))
 }
 
@@ -169,6 +171,10 @@ impl Api {
         if is_shared(&spec) && !before.is_some_and(is_shared) {
             let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
             require_level(level, Level::DATA_RULES, "a volume that replicas share")?;
+        }
+        if let Some(setting) = spec.task_template.container_spec.extended_setting() {
+            let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
+            require_level(level, Level::EXTENDED_SETTINGS, setting)?;
         }
         self.with_network_ids(spec.checked()?).await
     }

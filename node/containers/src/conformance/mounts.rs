@@ -15,16 +15,16 @@ use crate::driver::volumes::{VolumeRemoval, VolumeSettings};
 use crate::driver::{DriverError, LogQuery, LogStream};
 
 /// A directory of the host that is removed when this is dropped.
-struct HostDirectory(PathBuf);
+pub(super) struct HostDirectory(PathBuf);
 
 impl HostDirectory {
-    fn new() -> anyhow::Result<Self> {
+    pub(super) fn new() -> anyhow::Result<Self> {
         let path = std::env::temp_dir().join(format!("shoal-conformance-{:x}", fresh_id()));
         fs::create_dir(&path)?;
         Ok(Self(path))
     }
 
-    fn path(&self, name: &str) -> String {
+    pub(super) fn path(&self, name: &str) -> String {
         self.0.join(name).to_string_lossy().into_owned()
     }
 }
@@ -63,6 +63,8 @@ impl Suite<'_> {
         self.volumes_with_options().await.context("volumes that are mounts")?;
         self.volume_subpaths().await.context("parts of volumes")?;
         self.tmpfs().await.context("tmpfs")?;
+        self.tmpfs_options().await.context("options of a tmpfs")?;
+        self.host_sysfs().await.context("the sysfs of the host")?;
         self.nested().await.context("mounts in mounts")?;
         self.links().await.context("symbolic links")?;
         self.mounts_in_proc().await.context("/proc")
@@ -236,6 +238,29 @@ impl Suite<'_> {
             for option in [size, "nosuid", "nodev", "noexec"] {
                 ensure!(found[0].contains(option), "{target} is not {option}: {found:?}");
             }
+        }
+        Ok(())
+    }
+
+    async fn tmpfs_options(&self) -> anyhow::Result<()> {
+        let options = ["noexec", "exec", "suid", "noatime", "uid=7", "gid=8", "nr_inodes=99"];
+        let options = options.map(|option| option.split('=').map(str::to_owned).collect()).to_vec();
+        let tmpfs_options = Some(TmpfsOptions { size_bytes: 1 << 20, mode: 0o750, options });
+        let mounts = ["/scratch", "/dev/scratch"]
+            .map(|target| Mount { tmpfs_options: tmpfs_options.clone(), ..mount(MountKind::Tmpfs, "", target) });
+        let lines = self.with_mounts("grep /scratch /proc/mounts", &mounts).await?;
+        let want = "rw,nodev,noatime,size=1024k,nr_inodes=99,mode=750,uid=7,gid=8";
+        ensure!(lines.len() == 2 && lines.iter().all(|line| line.contains(want)), "{lines:#?}");
+        Ok(())
+    }
+
+    /// Checks that a container can bind `/sys`, and then no longer sees its own network interface there.
+    async fn host_sysfs(&self) -> anyhow::Result<()> {
+        let script = "busybox ip link show eth0 | grep -c \"ether $(cat /sys/class/net/eth0/address) \"";
+        let sysfs = Mount { read_only: true, ..mount(MountKind::Bind, "/sys", "/sys") };
+        for (mounts, want) in [(vec![], "1"), (vec![sysfs], "0")] {
+            let lines = self.with_mounts(script, &mounts).await?;
+            ensure!(lines == [want], "its own interface is listed {lines:?} times with {mounts:?}");
         }
         Ok(())
     }

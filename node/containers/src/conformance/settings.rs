@@ -83,6 +83,22 @@ impl Suite<'_> {
         plan.log_driver = driver("json-file", &[("max-size", "1m"), ("max-file", "2")]);
         ensure!(self.run_to_end(&plan).await? == ["heard"]);
 
+        let common = [
+            ("max-size", "1m"),
+            ("max-file", "2"),
+            ("tag", "{{.Name}}"),
+            ("compress", "true"),
+            ("labels", "a"),
+            ("env", "A"),
+            ("mode", "non-blocking"),
+            ("max-buffer-size", "1m"),
+        ];
+        for name in ["json-file", "local"] {
+            let mut plan = self.plan("echo stored");
+            plan.log_driver = driver(name, &common);
+            ensure!(self.run_to_end(&plan).await? == ["stored"], "{name}");
+        }
+
         let mut plan = self.plan("echo unheard");
         plan.log_driver = driver("none", &[]);
         self.start(&plan).await?;

@@ -3,14 +3,15 @@
 use std::collections::HashMap;
 
 use bollard::models::{
-    ContainerCreateBody, HostConfig, HostConfigLogConfig, Mount, MountBindOptions, MountBindOptionsPropagationEnum,
-    MountTmpfsOptions, MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig, PortBinding, ResourcesUlimits,
+    ContainerCreateBody, DeviceMapping, HostConfig, HostConfigLogConfig, Mount, MountBindOptions,
+    MountBindOptionsPropagationEnum, MountTmpfsOptions, MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig,
+    PortBinding, ResourcesUlimits,
 };
 use shoal_control::task::ContainerPlan;
 use shoal_network::resolv_conf::ResolvConf;
 use shoal_protocol::spec::container::{Dns, Ulimit};
 use shoal_protocol::spec::mount::{self, MountKind, Propagation};
-use shoal_protocol::spec::{ContainerSpec, LogDriver, NodeNetwork};
+use shoal_protocol::spec::{self, ContainerSpec, LogDriver, NodeNetwork};
 
 use crate::driver::DriverError;
 
@@ -44,7 +45,8 @@ pub(super) fn body(plan: &ContainerPlan, leaves_bridge: bool) -> ContainerCreate
         user: non_empty(&plan.spec.user),
         env: Some(plan.spec.env.clone()),
         cmd: non_empty_list(&plan.spec.args),
-        entrypoint: non_empty_list(&plan.spec.command),
+        // Unlike an empty word, an empty list keeps the image's command.
+        entrypoint: if plan.spec.command == [""] { Some(Vec::new()) } else { non_empty_list(&plan.spec.command) },
         image: Some(plan.spec.image.clone()),
         working_dir: non_empty(&plan.spec.dir),
         labels: Some(plan.spec.labels.iter().map(|(key, value)| (key.clone(), value.clone())).collect()),
@@ -72,7 +74,10 @@ fn host_config(plan: &ContainerPlan, ports: &[(String, String)], leaves_bridge: 
         pids_limit: limit(plan.limits.pids),
         readonly_rootfs: Some(plan.spec.read_only),
         port_bindings: Some(bindings),
-        mounts: Some(plan.spec.mounts.iter().map(mount).collect()),
+        mounts: Some(settings.mounts.iter().filter(|mount| tmpfs_with_options(mount).is_none()).map(mount).collect()),
+        tmpfs: Some(settings.mounts.iter().filter_map(tmpfs_with_options).collect()),
+        privileged: Some(settings.privileged),
+        devices: Some(settings.devices.iter().map(device).collect()),
         network_mode: Some(plan.network.name().to_owned()),
         security_opt: non_empty_list(&security_options(&plan.spec)),
         log_config: Some(log_config(plan.log_driver.as_ref())),
@@ -147,6 +152,21 @@ fn extra_hosts(entry: &str) -> Vec<String> {
     let mut words = entry.split_whitespace();
     let address = words.next().unwrap_or_default();
     words.map(|name| format!("{name}:{address}")).collect()
+}
+
+fn device(device: &spec::DeviceMapping) -> DeviceMapping {
+    DeviceMapping {
+        path_on_host: Some(device.path_on_host.clone()),
+        path_in_container: Some(device.target()),
+        cgroup_permissions: Some(device.permissions().to_owned()),
+    }
+}
+
+/// Returns a tmpfs with further options as an entry of `HostConfig.Tmpfs`. `Mounts` has no options before API 1.46.
+fn tmpfs_with_options(mount: &mount::Mount) -> Option<(String, String)> {
+    let tmpfs = mount.tmpfs_options.as_ref().filter(|tmpfs| !tmpfs.options.is_empty())?;
+    let access = if mount.read_only { "ro" } else { "rw" };
+    Some((mount.target.clone(), format!("{access},{}", tmpfs.mount_options().join(","))))
 }
 
 fn ulimit(limit: &Ulimit) -> ResourcesUlimits {

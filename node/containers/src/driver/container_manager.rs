@@ -48,16 +48,13 @@ pub struct StandaloneSettings {
     pub restart: Restart,
     /// True if it is removed after its exit (`--rm`).
     pub removes_itself: bool,
-    /// True if it has the machine's devices, and may change the kernel's settings.
+    /// A copy of [`ContainerSpec::privileged`] for version 0.2, which reads only this field.
     pub is_privileged: bool,
     /// True if it is in the predefined network `bridge`.
     pub has_bridge: bool,
     pub ports: Vec<PortRequest>,
     /// `Config` and `HostConfig` of its request, which clients read back.
     pub shown: Value,
-    /// Options of `--tmpfs` that a mount has no field for, such as `exec` and `uid=7`, by target.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub tmpfs_options: BTreeMap<String, Vec<String>>,
 }
 
 /// Decides whether a container restarts after an exit. Source: Docker Engine API v1.50, `RestartPolicy`.

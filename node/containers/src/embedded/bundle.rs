@@ -316,11 +316,6 @@ impl Bundle {
         attachments.map(|(index, attachment)| (format!("eth{}", number(index)), attachment.clone())).collect()
     }
 
-    /// Returns true if the container has the machine's devices, and may change the kernel's settings.
-    pub fn is_privileged(&self) -> bool {
-        self.standalone.as_ref().is_some_and(|record| record.settings.is_privileged)
-    }
-
     /// Returns the limits of the container's cgroup.
     pub fn cgroup_limits(&self) -> CgroupLimits {
         CgroupLimits::new(&self.plan.limits, self.processes)
@@ -340,7 +335,8 @@ impl Bundle {
     }
 }
 
-/// Converts a bundle to the current format. In an earlier one, the container's settings were beside those of the task.
+/// Converts a bundle to the current format. In earlier ones, the container's settings were beside those of the task,
+/// and only the record of a standalone container said that it is privileged.
 fn upgrade_format(mut bundle: Value) -> Value {
     const NAMES: [(&str, &str); 12] = [
         ("image", "Image"),
@@ -356,6 +352,11 @@ fn upgrade_format(mut bundle: Value) -> Value {
         ("mounts", "Mounts"),
         ("healthcheck", "Healthcheck"),
     ];
+    if bundle["standing"]["settings"]["is_privileged"] == true
+        && let Some(Value::Object(spec)) = bundle.pointer_mut("/plan/spec")
+    {
+        spec.insert("Privileged".to_owned(), true.into());
+    }
     let plan = bundle.get_mut("plan").and_then(Value::as_object_mut).filter(|plan| !plan.contains_key("spec"));
     let Some(plan) = plan else { return bundle };
     let mut spec = match plan.remove("settings") {
@@ -475,5 +476,7 @@ mod tests {
             (&json!("web.1.x"), &json!("g"), None)
         );
         assert_eq!(upgrade_format(new.clone()), new);
+        let privileged = json!({"plan": {"spec": {}}, "standing": {"settings": {"is_privileged": true}}});
+        assert_eq!(upgrade_format(privileged)["plan"]["spec"]["Privileged"], true);
     }
 }

@@ -13,6 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use shoal_protocol::NodeId;
 
 pub(super) mod counters;
+pub(super) mod device_filter;
 mod freezer;
 mod limits;
 
@@ -79,8 +80,7 @@ pub fn processes(group: &str) -> io::Result<BTreeSet<u32>> {
         }
         let listed = fs::read_to_string(group.join("cgroup.procs"))?;
         processes.extend(listed.lines().filter_map(|pid| pid.parse::<u32>().ok()));
-        let below = fs::read_dir(&group)?.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        pending.extend(below.map(|entry| entry.path()));
+        pending.extend(children(&group));
     }
     Ok(processes)
 }
@@ -194,6 +194,10 @@ pub fn remove(group: &str) -> io::Result<()> {
                     return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display())));
                 }
                 Err(_) => {
+                    // A privileged container may have created groups below its own. The next round reports what is left.
+                    for below in descendants(&path).iter().rev() {
+                        let _ = kill_all(below).and_then(|()| fs::remove_dir(below));
+                    }
                     kill_all(&path)?;
                     std::thread::sleep(Duration::from_millis(2));
                 }
@@ -201,6 +205,22 @@ pub fn remove(group: &str) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns up to [`GROUPS_MAX`] groups below one, depth first, each before its children.
+fn descendants(group: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    let mut pending: Vec<PathBuf> = children(group).collect();
+    while let Some(group) = pending.pop().filter(|_| found.len() < GROUPS_MAX) {
+        pending.extend(children(&group));
+        found.push(group);
+    }
+    found
+}
+
+fn children(group: &Path) -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir(group).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
 }
 
 /// Removes the parents of a node's groups if they are empty. Those that other nodes of this machine use stay.
@@ -243,6 +263,16 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_group_is_removed_with_those_below_it() {
+        let group = format!("shoal-nested-{}", std::process::id());
+        let path = hierarchies().unwrap()[0].join(&group);
+        fs::create_dir_all(path.join("docker/inner")).unwrap();
+        remove(&group).unwrap();
+        assert!(!path.exists());
+    }
 
     #[test]
     fn names_identify_hierarchies_without_controllers() {

@@ -14,7 +14,7 @@ use std::error::Error;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, PipeReader, Write, pipe};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::thread;
@@ -32,6 +32,7 @@ use shoal_protocol::spec::NodeNetwork;
 
 use self::error::SuperviseError;
 use self::rootfs::mounts;
+use self::security::devices::{self, Devices};
 use self::security::{capabilities, seccomp};
 use self::stdio::{output, setup};
 use self::termination::Termination;
@@ -208,12 +209,14 @@ struct Prepared {
     /// The user's ID in the container.
     uid: u32,
     spec: Spec,
+    devices: Devices,
 }
 
 /// Mounts the file systems, resolves what depends on the image's files, and writes the runtime specification.
 fn prepare(directory: &BundleDir, bundle: &Bundle) -> Result<Prepared, SuperviseError> {
     let failed = |what: &'static str| move |error: io::Error| SuperviseError::io(what, error);
-    rootfs::mount_layers(&directory.0, &bundle.layers).map_err(failed("failed to mount the layers of the image"))?;
+    rootfs::mount_layers(&directory.0, &bundle.layers, devices::are_controlled(&bundle.plan.spec))
+        .map_err(failed("failed to mount the layers of the image"))?;
     let root = rootfs::Root::open(&directory.0).map_err(failed("failed to open the root file system"))?;
     root.create_dir_all(&bundle.dir).map_err(|error| {
         SuperviseError::invalid(&format!("failed to create working directory {}", bundle.dir), &error)
@@ -229,10 +232,11 @@ fn prepare(directory: &BundleDir, bundle: &Bundle) -> Result<Prepared, Supervise
         program = runtime_spec::INIT.to_owned();
         bundle.args.splice(0..0, [runtime_spec::INIT, "--"].map(str::to_owned));
     }
-    let spec = runtime_spec::build(&bundle, &directory.0, &user, &mounted, limits_devices())
+    let devices = Devices::find(&bundle.plan.spec).map_err(|error| SuperviseError::Failed(error.to_string()))?;
+    let spec = runtime_spec::build(&bundle, &directory.0, &user, &mounted, &devices, cgroup::is_unified())
         .map_err(|error| SuperviseError::Failed(format!("failed to build the specification: {error}")))?;
     write_json(&directory.path(runtime_spec::FILE), &spec).map_err(failed("failed to write the specification"))?;
-    Ok(Prepared { program, bundle, uid: user.uid, spec })
+    Ok(Prepared { program, bundle, uid: user.uid, spec, devices })
 }
 
 /// Returns the path by which a container's program is executed.
@@ -243,15 +247,21 @@ fn find_program(root: &rootfs::Root, bundle: &Bundle) -> Result<String, Supervis
 
 /// Compiles a container's seccomp filters.
 fn filters(bundle: &Bundle) -> Result<seccomp::Filters, seccompiler::BackendError> {
-    if bundle.plan.spec.privileges.is_some_and(|privileges| privileges.is_seccomp_unconfined()) {
+    let spec = &bundle.plan.spec;
+    if spec.privileged || spec.privileges.is_some_and(|privileges| privileges.is_seccomp_unconfined()) {
         return Ok(seccomp::Filters::default());
     }
-    seccomp::Filters::compile(&capabilities::granted(&bundle.plan.spec, limits_devices()))
+    seccomp::Filters::compile(&capabilities::granted(spec, devices::are_controlled(spec)))
 }
 
-/// Returns true if the cgroups of containers limit which devices they can open.
-fn limits_devices() -> bool {
-    !cgroup::is_unified()
+/// Enforces a container's device rules with cgroup v2. The runtime does that only with cgroup v1.
+fn filter_devices(bundle: &Bundle, devices: &Devices) -> Result<(), SuperviseError> {
+    let spec = &bundle.plan.spec;
+    if !cgroup::is_unified() || !devices::are_requested(spec) || spec.privileged {
+        return Ok(());
+    }
+    cgroup::device_filter::attach(&Path::new(runtime_spec::CGROUP_ROOT).join(&bundle.cgroup), &devices.rules)
+        .map_err(|error| SuperviseError::io("failed to limit the container's devices with eBPF", error))
 }
 
 /// A container whose first process waits for the command to execute its program.
@@ -303,6 +313,7 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
         .map_err(|error| SuperviseError::io("failed to enter the container's control group", error))?;
     let container = build().map_err(|error| SuperviseError::Failed(error_chain(&error)))?;
     drop(membership);
+    filter_devices(&bundle, &prepared.devices)?;
     // The runtime has set this process's score to the container's, so that the container inherits it. The supervisor
     // gets its own back: when the kernel kills a supervisor, the container ends, too.
     if let Ok(oom_score) = oom_score {

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
@@ -15,7 +14,7 @@ use shoal_control::task::ContainerPlan;
 use shoal_images::fs::{is_corrupt, read_json, write_json_durably};
 use shoal_protocol::WallTime;
 use shoal_protocol::spec::Mount;
-use shoal_protocol::spec::mount::{MountKind, Propagation};
+use shoal_protocol::spec::mount::MountKind;
 
 use self::device::Device;
 use super::clock::wall_now;
@@ -140,15 +139,6 @@ pub fn resolve(mounts: &[Mount], data_dir: &Path, container: &Path) -> BTreeMap<
         .collect()
 }
 
-/// Returns true for the devices that every container has: null, zero, full, random and urandom. People mount
-/// `/dev/null` to hide a file. Source: Linux, `devices.txt`.
-pub fn is_common_device(status: &rustix::fs::Stat) -> bool {
-    use rustix::fs::{FileType, major, minor};
-
-    FileType::from_raw_mode(status.st_mode) == FileType::CharacterDevice
-        && matches!((major(status.st_rdev), minor(status.st_rdev)), (1, 3 | 5 | 7 | 8 | 9))
-}
-
 /// Checks that this node can provide the mounts of a container.
 pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
     create_bind_sources(plan)?;
@@ -156,29 +146,6 @@ pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
         let driver = mount.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
         let device = driver.map(|driver| Device::parse(&driver.options)).transpose();
         device.map_err(|error| DriverError::Invalid(format!("create {}: {error}", mount.source)))?;
-    }
-    for mount in plan.spec.mounts.iter().filter(|mount| mount.kind == MountKind::Bind) {
-        match mount.bind_options.clone().unwrap_or_default().propagation {
-            Propagation::Shared | Propagation::Rshared => {
-                return Err(DriverError::Refused(format!(
-                    "a bind mount with shared propagation (at {}) is not supported by the embedded driver yet",
-                    mount.target
-                )));
-            }
-            Propagation::Unset
-            | Propagation::Private
-            | Propagation::Rprivate
-            | Propagation::Slave
-            | Propagation::Rslave => {}
-        }
-        let kind = fs::metadata(&mount.source).map(|status| status.file_type());
-        let is_common = rustix::fs::stat(&mount.source).is_ok_and(|status| is_common_device(&status));
-        if !is_common && kind.is_ok_and(|kind| kind.is_char_device() || kind.is_block_device()) {
-            return Err(DriverError::Refused(format!(
-                "bind mounts of devices ({}) are not supported by the embedded driver yet",
-                mount.source
-            )));
-        }
     }
     Ok(())
 }

@@ -52,8 +52,8 @@ fn mounts_that_a_node_cannot_have_are_refused() {
             ..Mount::default()
         };
         for (mount, want) in [
-            (bind("/tmp", Propagation::Rshared), "passes mounts back"),
-            (bind("/dev/tty", Propagation::Unset), "bind mounts of devices"),
+            (bind("/tmp", Propagation::Rshared), "shared propagation"),
+            (Mount { target: "/dev".to_owned(), ..bind("/tmp", Propagation::Unset) }, "a bind mount at /dev"),
         ] {
             let mut plan = node.plan(1, "exit 0");
             plan.spec.mounts = vec![mount];

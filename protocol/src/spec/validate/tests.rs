@@ -183,7 +183,6 @@ fn unsupported_fields_are_refused_by_name() {
         (mount(r#""Type":"npipe","Source":"a""#), "mounts of type 'npipe' are"),
         (mount(r#""Type":"cluster","Source":"csi-v""#), "mounts of type 'cluster' are"),
         (mount(r#""Type":"image","Source":"i""#), "mounts of type 'image' are"),
-        (mount(r#""Type":"tmpfs","TmpfsOptions":{"Options":[["exec"]]}"#), "additional tmpfs options are"),
     ] {
         assert_eq!(ServiceSpec::parse(&spec(&patch)), Err(SpecError::Unsupported(want.to_owned())), "{patch}");
     }

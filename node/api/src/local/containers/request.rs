@@ -222,6 +222,9 @@ impl CreateRequest {
         let config = &self.config;
         let host = &self.host;
         let (entrypoint, cmd) = config.command(&image);
+        if entrypoint.is_empty() && cmd.is_empty() {
+            return Err(ApiError::invalid("no command specified"));
+        }
         let exposed: Map<_, _> = image.exposed_ports.into_iter().chain(config.exposed_ports.clone()).collect();
         let labels: BTreeMap<_, _> = image.labels.into_iter().chain(config.labels.clone()).collect();
         let name_of = |variable: &str| variable.split('=').next().map(str::to_owned);
@@ -254,7 +257,6 @@ impl CreateRequest {
             is_privileged: host.privileged,
             has_bridge: requested_networks.has_bridge,
             ports: port_bindings::parse(host, exposed.keys()).map_err(ApiError::invalid)?,
-            tmpfs_options: mounts::extra_tmpfs_options(host),
             shown,
         };
         let grace = |seconds| {
@@ -295,6 +297,8 @@ impl CreateRequest {
             capability_drop: if host.privileged { Vec::new() } else { host.cap_drop.clone() },
             ulimits: host.ulimits.clone(),
             oom_score_adj: host.oom_score_adj,
+            privileged: host.privileged,
+            devices: host.devices.clone(),
             ..ContainerSpec::default()
         })
     }

@@ -211,3 +211,11 @@ async fn a_node_update_needs_an_explicit_role() {
     }
     assert!(server.fake.writes.lock().is_empty());
 }
+
+#[tokio::test]
+async fn extended_settings_are_refused_by_name_until_the_upgrade_is_finished() {
+    let server = Server::start(FakeBackend::new());
+    let body = r#"{"Name":"vpn","TaskTemplate":{"ContainerSpec":{"Image":"a","Privileged":true}}}"#;
+    let (status, message) = server.expect_error(Method::POST, "/services/create", body).await;
+    assert!(status == 400 && message.starts_with("a privileged service needs shoal 0.3"), "{message}");
+}

@@ -169,13 +169,13 @@ fn exposed(ports: Option<&serde_json::Value>) -> Vec<String> {
 /// Returns the program and its arguments. A command replaces the image's entrypoint and with it the image's arguments.
 /// Source: Docker.
 fn arguments(plan: &ContainerPlan, entrypoint: Option<Vec<String>>, cmd: Option<Vec<String>>) -> Vec<String> {
-    let (program, default_args) = if plan.spec.command.is_empty() {
-        (entrypoint.unwrap_or_default(), cmd.unwrap_or_default())
-    } else {
-        (plan.spec.command.clone(), Vec::new())
+    let (program, default_args) = match &plan.spec.command[..] {
+        [] => (entrypoint.unwrap_or_default(), cmd.unwrap_or_default()),
+        [word] if word.is_empty() => (Vec::new(), cmd.unwrap_or_default()),
+        command => (command.to_vec(), Vec::new()),
     };
     let args = if plan.spec.args.is_empty() { default_args } else { plan.spec.args.clone() };
-    // An empty string as the command clears the image's entrypoint.
+    // An image clears the entrypoint of its base in the same way.
     let program = if program == [""] { Vec::new() } else { program };
     program.into_iter().chain(args).collect()
 }

@@ -6,11 +6,10 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use shoal_control::task::ContainerPlan;
-use shoal_protocol::spec::{LogDriver, Mount, NodeNetwork};
+use shoal_protocol::spec::{LogDriver, NodeNetwork};
 
 use crate::driver::DriverError;
-use crate::embedded::cgroup;
-use crate::embedded::supervisor::security::capabilities;
+use crate::embedded::supervisor::security::devices::Devices;
 
 /// Paths of Docker's init process, and of a program of the same kind. Source: Debian, `docker.io` and `tini`; Docker's
 /// packages.
@@ -48,29 +47,21 @@ impl Default for LogLimits {
 }
 
 /// Refuses settings that this driver or this node does not support.
-pub fn check(plan: &ContainerPlan, is_privileged: bool) -> Result<(), DriverError> {
+pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
     let settings = &plan.spec;
     let network_sysctl = settings.sysctls.keys().find(|name| name.starts_with("net."));
     if let Some(name) = network_sysctl.filter(|_| plan.network == NodeNetwork::Host) {
         return Err(DriverError::Invalid(format!("sysctl \"{name}\" is not allowed in the network of the host")));
     }
-    if settings.mounts.iter().any(Mount::needs_engine) {
-        return Err(DriverError::Refused(
-            "volume drivers other than 'local' are not supported by the embedded driver".to_owned(),
-        ));
+    if let Some(setting) = settings.engine_only_setting() {
+        return Err(DriverError::Refused(format!(
+            "{setting} is not supported by the embedded driver: use a node with Docker Engine"
+        )));
     }
     if let Some(name) = settings.sysctls.keys().find(|name| !is_namespaced(name)) {
         return Err(DriverError::Invalid(format!("sysctl \"{name}\" is not in a separate kernel namespace")));
     }
-    if cgroup::is_unified()
-        && !is_privileged
-        && let Some(name) = capabilities::unsafe_without_device_limits(settings)
-    {
-        return Err(DriverError::Refused(format!(
-            "capability {name} is not granted by the embedded driver on a node with cgroup v2, where devices are not limited"
-        )));
-    }
-    Ok(())
+    Devices::find(settings).map(drop).map_err(|error| DriverError::Refused(error.to_string()))
 }
 
 fn is_namespaced(name: &str) -> bool {

@@ -44,7 +44,7 @@ impl EmbeddedDriver {
         let (mut plan, mut record) = self.build_plan(new)?;
         replace_docker_socket(hooks.socket.as_deref(), &mut plan.spec.mounts);
         let guard = self.storage.usage_lock.lock().await;
-        let mut bundle = Bundle { container_id: id, ..self.resolve(&plan, record.settings.is_privileged)? };
+        let mut bundle = Bundle { container_id: id, ..self.resolve(&plan)? };
         let directory = BundleDir(self.storage.containers.join(plan.task.to_string()));
         record.anonymous = name_anonymous_volumes(&mut bundle.plan.spec.mounts);
         bundle.volumes = volumes::resolve(&bundle.plan.spec.mounts, &self.config.data_dir, &directory.0);

@@ -51,7 +51,7 @@ fn mount_all(directory: &Path) -> Result<(), Problem> {
     // SAFETY: only mounts are separated; file descriptor tables stay shared.
     unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.map_err(|error| Problem::Mount(error.into()))?;
     rootfs::detach_mounts().map_err(Problem::Mount)?;
-    rootfs::mount_layers(directory, &none).map_err(Problem::Layer)?;
+    rootfs::mount_layers(directory, &none, false).map_err(Problem::Layer)?;
     mounts::try_clone(&directory.join("rootfs")).map_err(Problem::Mount)
 }
 

@@ -18,7 +18,7 @@ fn check_bundle(directory: &BundleDir, bundle: &Bundle) -> Result<(), SuperviseE
     let failed = |error| SuperviseError::io("failed to mount the layers of the image", error);
     // This needs a separate writable layer, because overlayfs allows each in one mount only.
     let scratch = BundleDir(directory.path(DIRECTORY));
-    rootfs::mount_layers(&scratch.0, &bundle.layers).map_err(failed)?;
+    rootfs::mount_layers(&scratch.0, &bundle.layers, false).map_err(failed)?;
     let root = Root::open(&scratch.0).map_err(failed)?;
     let is_complete = mounts::mount_existing(&scratch, bundle, &root)?;
     let found = root.user(&bundle.user, &bundle.plan.spec.groups).and_then(|_| find_program(&root, bundle));

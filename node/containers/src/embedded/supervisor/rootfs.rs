@@ -25,6 +25,7 @@ pub mod access;
 mod copy_up;
 mod init_layer;
 pub(super) mod mounts;
+mod tmpfs;
 mod users;
 
 /// Upper bound on the symbolic links in one path lookup. Source: Linux.
@@ -57,7 +58,7 @@ pub fn in_mount_namespace<T: Send>(
 
 /// Mounts the layers of a container, lowest first, and its writable directory on `<directory>/rootfs`. Makes the files
 /// and directories there that every container has.
-pub fn mount_layers(directory: &Path, layers: &[impl AsRef<Path>]) -> io::Result<()> {
+pub fn mount_layers(directory: &Path, layers: &[impl AsRef<Path>], allows_devices: bool) -> io::Result<()> {
     for name in ["rootfs", "upper", "work", "lower"] {
         fs::create_dir_all(directory.join(name))?;
     }
@@ -78,7 +79,7 @@ pub fn mount_layers(directory: &Path, layers: &[impl AsRef<Path>]) -> io::Result
     let options = CString::new(options)?;
     // Programs in a chroot need their own `/dev/null`, so devices are allowed if the cgroup limits them. Otherwise only
     // those in the container's `/dev` work, which is a separate mount.
-    let flags = if super::limits_devices() { MountFlags::empty() } else { MountFlags::NODEV };
+    let flags = if allows_devices { MountFlags::empty() } else { MountFlags::NODEV };
     mount("overlay", directory.join("rootfs"), "overlay", flags, options.as_c_str())?;
     Ok(init_layer::create(Root::open(directory)?.0)?)
 }
@@ -270,7 +271,7 @@ mod tests {
         };
         let one = layer("one", "1");
         let two = layer("two", "2");
-        mount_layers(directory.path(), &[&one, &two, &one, &one]).unwrap();
+        mount_layers(directory.path(), &[&one, &two, &one, &one], false).unwrap();
         let content = fs::read_to_string(directory.path().join("rootfs/file"));
         rustix::mount::unmount(directory.path().join("rootfs"), rustix::mount::UnmountFlags::DETACH).unwrap();
         assert_eq!(content.unwrap(), "1");

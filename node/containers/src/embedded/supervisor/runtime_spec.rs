@@ -12,6 +12,7 @@ use libcontainer::oci_spec::runtime::{
     LinuxResources, LinuxResourcesBuilder, Mount, MountBuilder, PosixRlimit, PosixRlimitBuilder, PosixRlimitType,
     Process, ProcessBuilder, RootBuilder, Spec, SpecBuilder, UserBuilder,
 };
+use libcontainer::rootfs::utils::is_bind;
 use shoal_images::fs::read_json;
 use shoal_protocol::spec::container::Ulimit;
 
@@ -19,7 +20,8 @@ use super::error::SuperviseError;
 use super::network;
 use super::network::etc_files::NETWORK_FILES;
 use super::rootfs::User;
-use super::security::{capabilities, devices};
+use super::security::capabilities;
+use super::security::devices::{self, Devices};
 use crate::embedded::bundle::{Bundle, BundleDir};
 use crate::embedded::cgroup;
 
@@ -55,7 +57,7 @@ const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/
 /// Path of the init process in the container. Source: moby, `inContainerInitPath`.
 pub const INIT: &str = "/sbin/docker-init";
 
-const CGROUP_ROOT: &str = "/sys/fs/cgroup";
+pub const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
 /// The result of mounting.
 #[derive(Default)]
@@ -67,9 +69,16 @@ pub struct Mounted {
 }
 
 /// Builds the specification. It names no network namespace, because the container uses the supervisor's.
-pub fn build(bundle: &Bundle, directory: &Path, user: &User, mounted: &Mounted, limited_devices: bool) -> Result<Spec> {
+pub fn build(
+    bundle: &Bundle,
+    directory: &Path,
+    user: &User,
+    mounted: &Mounted,
+    devices: &Devices,
+    is_cgroup_v2: bool,
+) -> Result<Spec> {
     let settings = &bundle.plan.spec;
-    let bounding = capabilities::granted(settings, limited_devices);
+    let bounding = capabilities::granted(settings, devices::are_controlled(settings));
     let bounding = bounding.iter().filter_map(|name| name.strip_prefix("CAP_")?.parse().ok()).collect();
     let mut process = ProcessBuilder::default();
     if let Some(profile) = &bundle.profile {
@@ -92,7 +101,7 @@ pub fn build(bundle: &Bundle, directory: &Path, user: &User, mounted: &Mounted, 
         .root(RootBuilder::default().path(directory.join("rootfs")).readonly(settings.read_only).build()?)
         .process(process)
         .mounts(mounts(directory, bundle, mounted)?)
-        .linux(linux(bundle, limited_devices)?)
+        .linux(linux(bundle, mounted, devices, is_cgroup_v2)?)
         .build()
 }
 
@@ -140,25 +149,27 @@ fn user_of(user: &User) -> Result<libcontainer::oci_spec::runtime::User> {
     UserBuilder::default().uid(user.uid).gid(user.gid).additional_gids(user.groups.clone()).build()
 }
 
-fn linux(bundle: &Bundle, limited_devices: bool) -> Result<Linux> {
+fn linux(bundle: &Bundle, mounted: &Mounted, devices: &Devices, is_cgroup_v2: bool) -> Result<Linux> {
     let mut namespaces =
         vec![LinuxNamespaceType::Pid, LinuxNamespaceType::Ipc, LinuxNamespaceType::Uts, LinuxNamespaceType::Mount];
-    if !limited_devices {
+    if is_cgroup_v2 {
         // Docker's default on the unified hierarchy.
         namespaces.push(LinuxNamespaceType::Cgroup);
     }
     let namespaces = namespaces.into_iter().map(|kind| LinuxNamespaceBuilder::default().typ(kind).build());
     let sysctls = bundle.plan.spec.sysctls.iter().filter(|(name, _)| !network::is_network(name));
-    let (devices, masked, readonly) = match bundle.is_privileged() {
-        true => (devices::devices()?, Vec::new(), Vec::new()),
-        false => (Vec::new(), masked_paths(), readonly_paths()),
-    };
+    let (masked, readonly) =
+        if bundle.plan.spec.privileged { Default::default() } else { (masked_paths(), readonly_paths()) };
+    // A node below a bind mount would be created on the host.
+    let is_mounted =
+        |path: &Path| mounted.deferred.iter().any(|mount| is_bind(mount) && path.starts_with(mount.destination()));
+    let nodes: Vec<_> = devices.nodes.values().filter(|node| !is_mounted(node.path())).cloned().collect();
     LinuxBuilder::default()
         .cgroups_path(format!("/{}", bundle.cgroup))
         .namespaces(namespaces.collect::<Result<Vec<_>>>()?)
-        .resources(resources(bundle)?)
+        .resources(resources(bundle, devices)?)
         .sysctl(sysctls.map(|(name, value)| (name.clone(), value.clone())).collect::<HashMap<_, _>>())
-        .devices(devices)
+        .devices(nodes)
         .masked_paths(masked)
         .readonly_paths(readonly)
         .build()
@@ -187,7 +198,7 @@ fn readonly_paths() -> Vec<String> {
 /// Returns the mounts that the runtime adds to the root file system, except those whose targets the service uses
 /// itself.
 fn mounts(directory: &Path, bundle: &Bundle, mounted: &Mounted) -> Result<Vec<Mount>> {
-    let sysfs_access = if bundle.is_privileged() { "rw" } else { "ro" };
+    let sysfs_access = if bundle.plan.spec.privileged { "rw" } else { "ro" };
     let mut mounts = vec![
         mount("/proc", "proc", "proc", &["nosuid", "noexec", "nodev"])?,
         mount("/dev", "tmpfs", "tmpfs", &["nosuid", "strictatime", "mode=755", "size=65536k"])?,
@@ -228,10 +239,10 @@ fn rlimit(limit: &Ulimit) -> Result<PosixRlimit> {
     PosixRlimitBuilder::default().typ(kind).soft(value(limit.soft)).hard(value(limit.hard)).build()
 }
 
-fn resources(bundle: &Bundle) -> Result<LinuxResources> {
+fn resources(bundle: &Bundle, devices: &Devices) -> Result<LinuxResources> {
     let limits = bundle.cgroup_limits();
-    let devices = LinuxDeviceCgroupBuilder::default().allow(bundle.is_privileged()).access("rwm").build()?;
-    let mut resources = LinuxResourcesBuilder::default().devices([devices]);
+    let default = LinuxDeviceCgroupBuilder::default().allow(bundle.plan.spec.privileged).access("rwm").build()?;
+    let mut resources = LinuxResourcesBuilder::default().devices([&[default], &devices.rules[..]].concat());
     if let Some(limit) = limits.memory {
         let mut memory = LinuxMemoryBuilder::default().limit(limit);
         if cgroup::limits_swap() {
@@ -284,7 +295,7 @@ mod tests {
         let bundle = bundle(settings, Limits { nano_cpus: 500_000_000, memory_bytes: 0, pids: 9 });
         let deferred = mount("/dev/shm", "tmpfs", "tmpfs", &["mode=1777"]).unwrap();
         let mounted = Mounted { targets: vec!["/dev/shm".to_owned()], deferred: vec![deferred] };
-        let spec = build(&bundle, Path::new("/c"), &user(0), &mounted, false).unwrap();
+        let spec = build(&bundle, Path::new("/c"), &user(0), &mounted, &Devices::default(), true).unwrap();
         let mut got = serde_json::to_value(&spec).unwrap();
         let mounts = got["mounts"].take();
         let paths = [got["linux"]["maskedPaths"].take(), got["linux"]["readonlyPaths"].take()];

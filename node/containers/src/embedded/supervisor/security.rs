@@ -1,5 +1,5 @@
 //! The privileges of a container: its capabilities, its seccomp filter and its devices.
 
 pub mod capabilities;
-pub(super) mod devices;
+pub mod devices;
 pub(super) mod seccomp;

@@ -49,6 +49,26 @@ pub const PROGRAMS: &[Row] = &[
         &["argument ./look", "argument one"],
     ),
     row(
+        "docker build",
+        "an entrypoint that the service removes, and a command",
+        |image| {
+            image.set("Entrypoint", json!(["/missing"]));
+            image.set("Cmd", json!(["/probe/look", "one"]));
+            image.spec.command = vec![String::new()];
+        },
+        &["argument /probe/look", "argument one"],
+    ),
+    row(
+        "docker build",
+        "an entrypoint that the service removes for its own command",
+        |image| {
+            image.set("Entrypoint", json!(["/missing"]));
+            image.spec.command = vec![String::new()];
+            image.spec.args = vec!["/probe/look".to_owned()];
+        },
+        &["argument /probe/look"],
+    ),
+    row(
         "docker commit",
         "an empty entrypoint, which means none",
         |image| {

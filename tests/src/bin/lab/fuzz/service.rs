@@ -86,7 +86,7 @@ fn container(random: &mut StdRng) -> Value {
         "Env": ["A=1", format!("B={env}")], "Hostname": if random.random() { "h" } else { host },
         "Dir": "/tmp", "User": "0", "Groups": ["1"], "Labels": {"c": "1"}, "Init": false, "ReadOnly": true, "TTY": false,
         "OpenStdin": false, "Mounts": [
-            {"Type": "tmpfs", "Target": "/t", "TmpfsOptions": {"SizeBytes": 65_536, "Mode": 511}},
+            {"Type": "tmpfs", "Target": "/t", "TmpfsOptions": {"SizeBytes": 65_536, "Mode": 511, "Options": [["exec"], ["uid", "7"]]}},
             {"Type": "volume", "Source": if random.random_ratio(3, 4) { "vol" } else { source }, "Target": "/v",
                 "VolumeOptions": {"NoCopy": true, "Labels": {"a": "b"}, "DriverConfig": {"Name": "local", "Options": {}}}},
             {"Type": "bind", "Source": "/etc/hostname", "Target": format!("/n/{source}"), "ReadOnly": true,
@@ -97,10 +97,12 @@ fn container(random: &mut StdRng) -> Value {
         "Secrets": [{"SecretID": "<secret>", "SecretName": "a", "File": {"Name": "s", "UID": "0", "GID": "0", "Mode": 292}}],
         "Configs": [{"ConfigID": "<config>", "ConfigName": "a", "File": {"Name": "/c", "UID": "0", "GID": "0", "Mode": 292}}],
         "Hosts": ["10.0.0.1 h"], "DNSConfig": {"Nameservers": ["10.0.0.1"], "Search": ["x"], "Options": ["ndots:1"]},
-        "CapabilityAdd": ["CAP_NET_ADMIN"], "CapabilityDrop": ["CAP_CHOWN"], "OomScoreAdj": 5,
+        "CapabilityAdd": ["CAP_NET_ADMIN"], "CapabilityDrop": ["CAP_CHOWN"], "OomScoreAdj": 5, "Privileged": false,
+        "Devices": [{"PathOnHost": "/dev/zero", "PathInContainer": "/dev/z", "CgroupPermissions": "r"}],
         "Ulimits": [{"Name": "nofile", "Soft": 100, "Hard": 200}], "Sysctls": {"net.core.somaxconn": "512"},
         "Privileges": if random.random_ratio(1, 4) { json!({"NoNewPrivileges": true}) } else { Value::Null }, "Isolation": "default"});
-    const PARTS: [&str; 16] = [
+    const PARTS: [&str; 17] = [
+        "Devices",
         "Secrets",
         "Configs",
         "Mounts",

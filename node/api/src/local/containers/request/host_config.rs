@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use shoal_containers::driver::container_manager::Restart;
 use shoal_protocol::json::{self, Unsupported};
 use shoal_protocol::spec::container::{AppArmor, AppArmorMode, Privileges, Seccomp, SeccompMode, Ulimit};
-use shoal_protocol::spec::{Limits, LogDriver, Mount};
+use shoal_protocol::spec::{DeviceMapping, Limits, LogDriver, Mount};
 
 use crate::ApiError;
 
@@ -54,6 +54,7 @@ pub(super) struct HostConfig {
     pub(super) publish_all_ports: bool,
     pub(super) auto_remove: bool,
     pub(super) privileged: bool,
+    pub(super) devices: Vec<DeviceMapping>,
     pub(super) readonly_rootfs: bool,
     pub(super) init: Option<bool>,
     pub(super) cap_add: Vec<String>,
@@ -80,7 +81,6 @@ pub(super) struct HostConfig {
     pid_mode: Unsupported,
     #[serde(rename = "UTSMode")]
     uts_mode: Unsupported,
-    devices: Unsupported,
     device_requests: Unsupported,
     device_cgroup_rules: Unsupported,
 }
@@ -110,7 +110,7 @@ impl HostConfig {
     /// Rejects unsupported settings that cannot safely be ignored.
     pub(super) fn refuse_unsupported(&self) -> Result<(), ApiError> {
         let refused = [
-            (self.devices.is_set || self.device_cgroup_rules.is_set, "--device"),
+            (self.device_cgroup_rules.is_set, "--device-cgroup-rule"),
             (self.device_requests.is_set, "--gpus"),
             (self.pid_mode.is_set, "--pid"),
             (self.uts_mode.is_set, "--uts"),

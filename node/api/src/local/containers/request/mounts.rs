@@ -1,8 +1,6 @@
 //! Collects the binds, volumes and tmpfs mounts of a create request into one list. Source: moby, `volume/mounts`,
 //! `linuxParser`, and `daemon/volumes.go`, `registerMountPoints`.
 
-use std::collections::BTreeMap;
-
 use shoal_protocol::spec::mount::{BindOptions, Mount, MountKind, TmpfsOptions, VolumeOptions, clean_path};
 use shoal_protocol::units::Bytes;
 
@@ -60,13 +58,6 @@ fn parse_bind(text: &str) -> Result<Mount, String> {
     Ok(Mount { bind_options: is_path.then_some(bind_options), ..mount })
 }
 
-/// Returns the options of each `--tmpfs` for which [`Mount`] has no field. [`collect`] has validated them.
-pub(super) fn extra_tmpfs_options(host: &HostConfig) -> BTreeMap<String, Vec<String>> {
-    let is_extra = |option: &&str| matches!(option.split('=').next(), Some("exec" | "noexec" | "uid" | "gid"));
-    let extra = |options: &str| options.split(',').filter(is_extra).map(str::to_owned).collect();
-    host.tmpfs.iter().map(|(target, options)| (clean_path(target), extra(options))).collect()
-}
-
 fn parse_tmpfs(target: &str, options: &str) -> Result<Mount, String> {
     let mut mount = Mount { kind: MountKind::Tmpfs, target: target.to_owned(), ..Mount::default() };
     let mut settings = TmpfsOptions::default();
@@ -74,15 +65,12 @@ fn parse_tmpfs(target: &str, options: &str) -> Result<Mount, String> {
         let invalid = || format!("invalid tmpfs option {option:?}");
         match option.split_once('=').unwrap_or((option, "")) {
             ("ro" | "rw", "") => mount.read_only = option == "ro",
-            ("uid" | "gid", id) => drop(id.parse::<u32>().map_err(|_| invalid())?),
-            ("exec" | "noexec" | "nosuid" | "nodev" | "defaults", "") => {}
-            ("size", size) => settings.size_bytes = size.parse::<Bytes>().map_err(|_| invalid())?.0,
-            ("mode", mode) => settings.mode = u32::from_str_radix(mode, 8).map_err(|_| invalid())?,
-            _ => {
-                return Err(format!(
-                    "the tmpfs option {option:?} needs a node with Docker Engine: other nodes support ro, exec, size, mode, uid and gid"
-                ));
+            ("defaults", "") => {}
+            ("size", size) if !size.ends_with('%') => {
+                settings.size_bytes = size.parse::<Bytes>().map_err(|_| invalid())?.0
             }
+            ("mode", mode) => settings.mode = u32::from_str_radix(mode, 8).map_err(|_| invalid())?,
+            _ => settings.options.push(option.split('=').map(str::to_owned).collect()),
         }
     }
     Ok(Mount { tmpfs_options: Some(settings), ..mount })

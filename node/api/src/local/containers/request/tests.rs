@@ -31,11 +31,11 @@ fn entrypoint_and_command_replace_the_images_as_with_docker() {
         (json!({"Entrypoint": "sh"}), "sh"),
         (json!({"Entrypoint": []}), " serve"),
         (json!({"Entrypoint": [""], "Cmd": ["a"]}), " a"),
-        (json!({"Entrypoint": [""]}), ""),
     ] {
         let spec = parse_container(body.clone()).unwrap().spec;
         assert_eq!([spec.command, spec.args].concat().join(" "), want, "{body}");
     }
+    assert!(parse_container(json!({"Entrypoint": [""]})).unwrap_err().contains("no command specified"));
     let labels = parse_container(json!({"Labels": {"kind": "own"}})).unwrap().spec.labels;
     assert_eq!(json!(labels), json!({"kind": "own", "maker": "a"}));
 }
@@ -88,7 +88,8 @@ fn limits_and_policies_are_read() {
 #[test]
 fn settings_that_cannot_work_are_refused_by_name_and_hints_get_a_warning() {
     for (host, want) in [
-        (json!({"Devices": [{"PathOnHost": "/dev/kvm"}]}), "--device is not supported"),
+        (json!({"Devices": [{"PathOnHost": "kvm"}]}), "invalid device path"),
+        (json!({"DeviceCgroupRules": ["c 1:3 r"]}), "--device-cgroup-rule is not supported"),
         (json!({"PidMode": "host"}), "--pid is not supported"),
         (json!({"NetworkMode": "container:a"}), "the network of another container"),
         (json!({"Links": ["a:b"]}), "--link in the network bridge"),
@@ -96,7 +97,7 @@ fn settings_that_cannot_work_are_refused_by_name_and_hints_get_a_warning() {
         (json!({"Binds": ["a:b:c:d"]}), "invalid volume specification"),
         (json!({"Binds": ["data:/b:shared"]}), "invalid mode: shared"),
         (json!({"Binds": ["/a:/b", "/c:/b/"]}), "duplicate mount point"),
-        (json!({"Tmpfs": {"/t": "suid"}}), "\"suid\" needs a node with Docker Engine"),
+        (json!({"Tmpfs": {"/t": "bind"}}), "invalid tmpfs option \"bind\""),
         (json!({"PortBindings": {"80/sctp": [{}]}}), "TCP or UDP"),
         (json!({"PortBindings": {"80": [{"HostPort": "9-8"}]}}), "invalid port specification"),
         (

@@ -59,7 +59,7 @@ pub fn with_writable_root<T: Send>(
         locked => locked?,
     };
     in_mount_namespace(|| {
-        super::mount_layers(&directory.0, &bundle.layers).map_err(failed)?;
+        super::mount_layers(&directory.0, &bundle.layers, false).map_err(failed)?;
         let done = Root::open(&directory.0).map_err(failed).and_then(|root| {
             root.create_dir_all(&bundle.dir).map_err(failed)?;
             mounts::mount_all(directory, bundle, &root).map(|_| work(&root))
@@ -118,6 +118,6 @@ fn mount_scratch_overlay(directory: &BundleDir, layers: impl Iterator<Item = Pat
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         Ok(()) | Err(_) => mount("tmpfs", &scratch, "tmpfs", MountFlags::NODEV, None)?,
     }
-    super::mount_layers(&scratch, &layers.collect::<Vec<_>>())?;
+    super::mount_layers(&scratch, &layers.collect::<Vec<_>>(), false)?;
     Ok(scratch.join("rootfs"))
 }

@@ -1,8 +1,9 @@
 //! Mounts a service's volumes, directories and tmpfs on the root file system, before the runtime adds its own mounts.
 //!
 //! Every target is resolved inside the container's root, whatever symbolic links the image or a volume has. It is
-//! mounted on by descriptor, so that it cannot be swapped in between. Mounts below `/dev` are left to the runtime,
-//! which mounts a new `/dev`. All mounts are `nodev`, except for devices that every container has.
+//! mounted on by descriptor, so that it cannot be swapped in between. Mounts in `/dev` and `/sys` are left to the
+//! runtime, which mounts these anew. Devices in a mount can be opened only if the container has requested devices, or
+//! if they are common ones.
 
 use std::fs;
 use std::io;
@@ -10,19 +11,17 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
 use libcontainer::oci_spec::runtime;
-use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, fstat, openat, openat2};
-use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags, mount as mount_new, move_mount, open_tree};
+use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, StatVfsMountFlags, fstat, fstatvfs, openat, openat2};
+use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::mount::{MountKind, Propagation};
 
-use super::{MountPoint, Root, copy_up};
+use super::{MountPoint, Root, copy_up, tmpfs};
 use crate::embedded::bundle::{Bundle, BundleDir};
 use crate::embedded::supervisor::error::SuperviseError;
 use crate::embedded::supervisor::runtime_spec::{self, Mounted};
-use crate::embedded::volumes::{Content, VolumeDir, is_common_device};
-
-/// Mode of a tmpfs for which neither the spec nor the image sets one. Source: Linux.
-const TMPFS_MODE_DEFAULT: u32 = 0o1777;
+use crate::embedded::supervisor::security::devices;
+use crate::embedded::volumes::{Content, VolumeDir};
 
 /// Fills empty volumes and mounts everything that a container asks for, outer targets first.
 pub fn mount_all(directory: &BundleDir, bundle: &Bundle, root: &Root) -> Result<Mounted, SuperviseError> {
@@ -34,14 +33,18 @@ pub fn mount_all(directory: &BundleDir, bundle: &Bundle, root: &Root) -> Result<
         copy_up::provide(&source, &options, &mount.target, root)
             .map_err(|error| SuperviseError::io(&format!("failed to provide the volume at {}", mount.target), error))?;
     }
+    let allows_devices = devices::are_requested(&bundle.plan.spec);
     let mut mounted = Mounted::default();
+    let mut read_only = Vec::new();
     for mount in mounts {
         let mount_failed = |error: io::Error| {
             SuperviseError::invalid(&format!("failed to mount {} at {}", mount.kind.name(), mount.target), &error)
         };
         let tree = match mount.kind {
-            MountKind::Bind => Some(bind(mount)?),
-            MountKind::Volume => Some(clone_volume(&volume_of(bundle, mount)?.data(), mount).map_err(mount_failed)?),
+            MountKind::Bind => Some(bind(mount, allows_devices)?),
+            MountKind::Volume => {
+                Some(clone_volume(&volume_of(bundle, mount)?.data(), mount, allows_devices).map_err(mount_failed)?)
+            }
             MountKind::Tmpfs => None,
             // Only a newer version can have accepted these kinds.
             kind @ (MountKind::Unset | MountKind::Npipe | MountKind::Cluster | MountKind::Image) => {
@@ -51,17 +54,23 @@ pub fn mount_all(directory: &BundleDir, bundle: &Bundle, root: &Root) -> Result<
         let is_directory = tree.as_ref().is_none_or(is_directory);
         let point = root.mount_point(&mount.target, is_directory).map_err(mount_failed)?;
         let target = real_target(directory, mount, &point)?;
-        if target.starts_with("/dev/") {
-            mounted.deferred.push(
-                defer_to_runtime(directory, mount, tree, &target, &Tmpfs::new(bundle, mount, &point))
-                    .map_err(mount_failed)?,
-            );
-        } else if let Some(tree) = tree {
-            attach(&tree, &point).map_err(mount_failed)?;
-        } else {
-            mount_tmpfs(mount, &point, &Tmpfs::new(bundle, mount, &point)).map_err(mount_failed)?;
+        let describe_tmpfs = || tmpfs::describe(mount, &target, &point).map_err(mount_failed);
+        match (tree, is_deferred(&target)) {
+            (Some(tree), true) => mounted.deferred.push(stage(directory, mount, &tree, &target).map_err(mount_failed)?),
+            (Some(tree), false) => attach(&tree, &point).map_err(mount_failed)?,
+            (None, true) => mounted.deferred.push(describe_tmpfs()?),
+            (None, false) => {
+                tmpfs::mount(&describe_tmpfs()?, &point).map_err(mount_failed)?;
+                if mount.read_only {
+                    read_only.push(root.mount_point(&target, true).map_err(mount_failed)?.handle);
+                }
+            }
         }
         mounted.targets.push(target);
+    }
+    for tmpfs in read_only {
+        set_attributes(&tmpfs, libc::MOUNT_ATTR_RDONLY, 0, 0)
+            .map_err(|error| SuperviseError::io("failed to make a tmpfs read-only", error))?;
     }
     Ok(mounted)
 }
@@ -75,9 +84,9 @@ pub fn mount_existing(directory: &BundleDir, bundle: &Bundle, root: &Root) -> Re
             SuperviseError::invalid(&format!("failed to mount {} at {}", mount.kind.name(), mount.target), &error)
         };
         let tree = match mount.kind {
-            MountKind::Bind => bind(mount)?,
+            MountKind::Bind => bind(mount, false)?,
             MountKind::Volume => match volume_of(bundle, mount)?.content().map_err(mount_failed)? {
-                Content::Files(data) => clone_volume(&data, mount).map_err(mount_failed)?,
+                Content::Files(data) => clone_volume(&data, mount, false).map_err(mount_failed)?,
                 Content::Empty => continue,
                 Content::Unknown => {
                     is_complete &= mount.source.is_empty(); // an unnamed one gets the image's files
@@ -87,11 +96,16 @@ pub fn mount_existing(directory: &BundleDir, bundle: &Bundle, root: &Root) -> Re
             MountKind::Tmpfs | MountKind::Unset | MountKind::Npipe | MountKind::Cluster | MountKind::Image => continue,
         };
         let point = root.mount_point(&mount.target, is_directory(&tree)).map_err(mount_failed)?;
-        if !real_target(directory, mount, &point)?.starts_with("/dev/") {
+        if !is_deferred(&real_target(directory, mount, &point)?) {
             attach(&tree, &point).map_err(mount_failed)?;
         }
     }
     Ok(is_complete)
+}
+
+/// Returns true if a target is in a file system that the runtime mounts later.
+fn is_deferred(target: &str) -> bool {
+    ["/dev", "/sys"].iter().any(|directory| Path::new(target).starts_with(directory))
 }
 
 fn outer_first(bundle: &Bundle) -> Vec<&Mount> {
@@ -112,10 +126,10 @@ fn volume_of(bundle: &Bundle, mount: &Mount) -> Result<VolumeDir, SuperviseError
 
 /// Returns a copy of the mount of a volume, or of the part that the spec asks for. Symbolic links cannot lead out of
 /// the volume.
-fn clone_volume(data: &Path, mount: &Mount) -> io::Result<OwnedFd> {
+fn clone_volume(data: &Path, mount: &Mount, allows_devices: bool) -> io::Result<OwnedFd> {
     let subpath = mount.volume_options.as_ref().map_or("", |options| &options.subpath);
     if subpath.is_empty() {
-        return clone_tree(data, false, mount.read_only, Propagation::Rprivate);
+        return clone_tree(data, false, attributes(mount, allows_devices), Propagation::Rprivate);
     }
     let volume = openat(CWD, data, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
@@ -123,7 +137,7 @@ fn clone_volume(data: &Path, mount: &Mount) -> io::Result<OwnedFd> {
     let part =
         part.map_err(|error| io::Error::new(error.kind(), format!("cannot access {subpath} in the volume: {error}")))?;
     let source = format!("/proc/self/fd/{}", part.as_raw_fd());
-    clone_tree(Path::new(&source), false, mount.read_only, Propagation::Rprivate)
+    clone_tree(Path::new(&source), false, attributes(mount, allows_devices), Propagation::Rprivate)
 }
 
 fn is_directory(tree: &OwnedFd) -> bool {
@@ -138,7 +152,10 @@ fn real_target(directory: &BundleDir, mount: &Mount, point: &MountPoint) -> Resu
     let below = path.strip_prefix(directory.path("rootfs")).map_err(|_| {
         SuperviseError::Failed(format!("the target {} is outside of the container: {}", mount.target, path.display()))
     })?;
-    if below == Path::new("") || below == Path::new("dev") || below.starts_with("proc") || below.starts_with("sys") {
+    // Monitoring agents bind the host's `/sys`. The spec has to ask for that itself, and not a link in the image.
+    let is_explicit_bind = mount.kind == MountKind::Bind && Path::new("/").join(below) == Path::new(&mount.target);
+    let is_protected = below.starts_with("proc") || below.starts_with("sys") && !is_explicit_bind;
+    if below == Path::new("") || below == Path::new("dev") || is_protected {
         let name = below.components().next().map(|name| name.as_os_str().to_string_lossy().into_owned());
         return Err(SuperviseError::Invalid(format!(
             "\"{}\" cannot be mounted because it is inside /{}",
@@ -149,32 +166,37 @@ fn real_target(directory: &BundleDir, mount: &Mount, point: &MountPoint) -> Resu
     Ok(format!("/{}", below.display()))
 }
 
-fn bind(mount: &Mount) -> Result<OwnedFd, SuperviseError> {
+fn bind(mount: &Mount, allows_devices: bool) -> Result<OwnedFd, SuperviseError> {
     let options = mount.bind_options.clone().unwrap_or_default();
     let source = Path::new(&mount.source);
-    clone_tree(source, !options.non_recursive, mount.read_only, options.propagation).map_err(|error| {
-        match error.kind() {
+    clone_tree(source, !options.non_recursive, attributes(mount, allows_devices), options.propagation).map_err(
+        |error| match error.kind() {
             io::ErrorKind::NotFound => SuperviseError::Invalid(crate::driver::missing_source_message(&mount.source)),
             _ => SuperviseError::invalid(&format!("failed to bind {}", mount.source), &error),
-        }
-    })
+        },
+    )
+}
+
+/// Returns the attributes of a bind mount or volume, for mount_setattr(2).
+fn attributes(mount: &Mount, allows_devices: bool) -> u64 {
+    let access = if mount.read_only { libc::MOUNT_ATTR_RDONLY } else { 0 };
+    if allows_devices { access } else { access | libc::MOUNT_ATTR_NODEV }
 }
 
 /// Tries the system calls that bind mounts need.
 pub(crate) fn try_clone(source: &Path) -> io::Result<()> {
-    clone_tree(source, false, true, Propagation::Unset).map(drop)
+    clone_tree(source, false, libc::MOUNT_ATTR_RDONLY, Propagation::Unset).map(drop)
 }
 
 /// Copies a mount without attaching it to a directory. With `recursive`, includes the mounts below it.
-fn clone_tree(source: &Path, recursive: bool, read_only: bool, propagation: Propagation) -> io::Result<OwnedFd> {
+fn clone_tree(source: &Path, recursive: bool, mut attributes: u64, propagation: Propagation) -> io::Result<OwnedFd> {
     let mut flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     if recursive {
         flags |= OpenTreeFlags::AT_RECURSIVE;
     }
     let tree = open_tree(CWD, source, flags)?;
-    let mut attributes = if is_common_device(&fstat(&tree)?) { 0 } else { libc::MOUNT_ATTR_NODEV };
-    if read_only {
-        attributes |= libc::MOUNT_ATTR_RDONLY;
+    if devices::is_common(&fstat(&tree)?) {
+        attributes &= !libc::MOUNT_ATTR_NODEV;
     }
     // All mounts in the supervisor's namespace are slaves of the host's already.
     let (all, top) = match propagation {
@@ -215,59 +237,10 @@ pub(crate) fn set_attributes(tree: &OwnedFd, set: u64, propagation: u64, flags: 
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// The options of a tmpfs.
-struct Tmpfs {
-    /// The data argument of mount(2).
-    data: Vec<String>,
-    is_executable: bool,
-}
-
-impl Tmpfs {
-    fn new(bundle: &Bundle, mount: &Mount, point: &MountPoint) -> Self {
-        let options = mount.tmpfs_options.clone().unwrap_or_default();
-        let mode = match (options.mode, point.mode) {
-            (0, Some(mode)) => mode,
-            (0, None) => TMPFS_MODE_DEFAULT,
-            (mode, _) => mode,
-        };
-        let size = (options.size_bytes > 0).then(|| format!("size={}", options.size_bytes));
-        let extra =
-            bundle.standalone.iter().filter_map(|record| record.settings.tmpfs_options.get(&mount.target)).flatten();
-        let (owner, flags): (Vec<String>, Vec<String>) = extra.cloned().partition(|option| option.contains('='));
-        let data = [format!("mode={mode:o}")].into_iter().chain(size).chain(owner).collect();
-        Self { data, is_executable: flags.last().is_some_and(|flag| flag == "exec") }
-    }
-}
-
-fn mount_tmpfs(mount: &Mount, point: &MountPoint, tmpfs: &Tmpfs) -> io::Result<()> {
-    let mut flags = MountFlags::NOSUID | MountFlags::NODEV;
-    flags.set(MountFlags::NOEXEC, !tmpfs.is_executable);
-    if mount.read_only {
-        flags |= MountFlags::RDONLY;
-    }
-    let data = std::ffi::CString::new(tmpfs.data.join(","))?;
-    let target = format!("/proc/self/fd/{}", point.handle.as_raw_fd());
-    Ok(mount_new("tmpfs", target, "tmpfs", flags, data.as_c_str())?)
-}
-
-/// Returns a mount in the format of the runtime's specification. A copied mount is attached in the container's
-/// directory for the runtime.
-fn defer_to_runtime(
-    directory: &BundleDir,
-    mount: &Mount,
-    tree: Option<OwnedFd>,
-    target: &str,
-    tmpfs: &Tmpfs,
-) -> io::Result<runtime::Mount> {
-    let access: &[&str] = if mount.read_only { &["ro"] } else { &[] };
-    let Some(tree) = tree else {
-        let data: Vec<&str> = tmpfs.data.iter().map(String::as_str).collect();
-        let options =
-            [access, &["nosuid", "nodev", if tmpfs.is_executable { "exec" } else { "noexec" }], &data].concat();
-        return runtime_spec::mount(target, "tmpfs", "tmpfs", &options).map_err(io::Error::other);
-    };
+/// Attaches a copied mount in the container's directory, and returns the mount by which the runtime binds it.
+fn stage(directory: &BundleDir, mount: &Mount, tree: &OwnedFd, target: &str) -> io::Result<runtime::Mount> {
     let staged = directory.path("mounts").join(target.replace('/', "_"));
-    let handle = if is_directory(&tree) {
+    let handle = if is_directory(tree) {
         fs::create_dir_all(&staged)?;
         openat(CWD, &staged, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?
     } else {
@@ -275,6 +248,9 @@ fn defer_to_runtime(
         OwnedFd::from(fs::OpenOptions::new().create(true).truncate(false).write(true).open(&staged)?)
     };
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-    move_mount(&tree, "", &handle, "", flags)?;
-    runtime_spec::mount(target, "bind", staged, &[access, &["rbind", "nodev"]].concat()).map_err(io::Error::other)
+    move_mount(tree, "", &handle, "", flags)?;
+    let mut options = vec!["rbind"];
+    options.extend(mount.read_only.then_some("ro"));
+    options.extend(fstatvfs(tree)?.f_flag.contains(StatVfsMountFlags::NODEV).then_some("nodev"));
+    runtime_spec::mount(target, "bind", staged, &options).map_err(io::Error::other)
 }

@@ -22,14 +22,6 @@ const DEFAULT: [&str; 13] = [
     "CAP_AUDIT_WRITE",
 ];
 
-/// With these, a container could open any device of the machine if its cgroup does not limit devices.
-const OPENS_DEVICES: [&str; 3] = ["CAP_MKNOD", "CAP_SYS_ADMIN", CAPABILITY_ALL];
-
-/// Returns the first capability to be added that is unsafe if devices are not limited.
-pub fn unsafe_without_device_limits(settings: &ContainerSpec) -> Option<&'static str> {
-    settings.capability_add.iter().filter_map(|name| capability(name)).find(|name| OPENS_DEVICES.contains(name))
-}
-
 /// Returns the capabilities of a container. `limited_devices` is true if its cgroup limits devices.
 pub fn granted(settings: &ContainerSpec, limited_devices: bool) -> Vec<&'static str> {
     let mut default: Vec<&str> = DEFAULT.to_vec();
@@ -37,7 +29,8 @@ pub fn granted(settings: &ContainerSpec, limited_devices: bool) -> Vec<&'static 
         default.push("CAP_MKNOD");
     }
     // As with Docker 23 and later, "all" are those that the daemon can have. A machine may be a container itself.
-    let has_all = settings.capability_add.iter().any(|name| capability(name) == Some(CAPABILITY_ALL));
+    let has_all =
+        settings.privileged || settings.capability_add.iter().any(|name| capability(name) == Some(CAPABILITY_ALL));
     let possible = if has_all { bounding_set() } else { u64::MAX };
     let known = CAPABILITIES.into_iter().take(known_to_kernel()).zip(0..).filter(|(_, bit)| possible >> bit & 1 == 1);
     let wanted = combine(settings, &default);
@@ -56,7 +49,9 @@ fn combine(settings: &ContainerSpec, default: &[&'static str]) -> Vec<&'static s
     let add = read(&settings.capability_add);
     let drop = read(&settings.capability_drop);
     let has = |name: &str| {
-        if add.contains(&CAPABILITY_ALL) {
+        if settings.privileged {
+            true
+        } else if add.contains(&CAPABILITY_ALL) {
             !drop.contains(&name)
         } else if drop.contains(&CAPABILITY_ALL) {
             add.contains(&name)
@@ -98,6 +93,5 @@ mod tests {
         };
         let got = combine(&all_but, &[]);
         assert_eq!((got.len(), got.contains(&"CAP_SYS_ADMIN")), (CAPABILITIES.len() - 1, false));
-        assert_eq!(unsafe_without_device_limits(&all_but), Some("ALL"));
     }
 }

@@ -1,37 +1,142 @@
-//! The devices of a privileged container: all that the machine has when it starts. Source: runc, `HostDevices`.
+//! The devices of a container: the nodes in its `/dev`, and the cgroup rules that allow them. Source: moby,
+//! `WithDevices` and `DevicesFromPath`; runc, `AllowedDevices`.
+//!
+//! Most containers cannot reach other devices than the default ones: their mounts are `nodev`, and with cgroup v2 they
+//! lack `CAP_MKNOD`. Only the others need a device filter there, so the former also run where eBPF is forbidden.
 
-use std::fs;
+use std::collections::BTreeMap;
+use std::fs::{self, Metadata};
+use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use libcontainer::oci_spec::OciSpecError;
-use libcontainer::oci_spec::runtime::{LinuxDevice, LinuxDeviceBuilder, LinuxDeviceType};
-use rustix::fs::{major, minor};
+use libcontainer::oci_spec::runtime::{LinuxDevice, LinuxDeviceCgroup, LinuxDeviceType};
+use rustix::fs::{FileType, Stat, major, minor};
+use shoal_protocol::spec::container::{CAPABILITY_ALL, capability};
+use shoal_protocol::spec::device::ALL_PERMISSIONS;
+use shoal_protocol::spec::{ContainerSpec, DeviceMapping};
+
+use crate::driver::MISSING_DEVICE;
+use crate::embedded::cgroup;
 
 /// Names in `/dev` of which each container has its own.
 const PER_CONTAINER: [&str; 6] = ["console", "fd", "mqueue", "ptmx", "pts", "shm"];
 
-pub(crate) fn devices() -> Result<Vec<LinuxDevice>, OciSpecError> {
-    let mut devices = Vec::new();
-    let mut directories = vec![PathBuf::from("/dev")];
-    while let Some(directory) = directories.pop() {
+/// The character devices that every container may open, also through a bind mount: null, zero, full, random, urandom
+/// and tun. Source: Linux, `devices.txt`.
+const COMMON: [(u32, u32); 6] = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (10, 200)];
+
+/// The character devices of a container's own terminals: tty, ptmx and all of pts.
+const TERMINALS: [(u32, Option<u32>); 3] = [(5, Some(0)), (5, Some(2)), (136, None)];
+
+/// With these capabilities, a container can create the node of any device.
+const CREATES_NODES: [&str; 3] = ["CAP_MKNOD", "CAP_SYS_ADMIN", CAPABILITY_ALL];
+
+/// Upper bound on the entries of a directory of devices, with all below it. A larger one is refused.
+const ENTRIES_MAX: usize = 65_536;
+
+/// The devices of a container.
+#[derive(Debug, Default)]
+pub struct Devices {
+    /// The nodes to create besides the runtime's default ones, by their paths in the container.
+    pub nodes: BTreeMap<PathBuf, LinuxDevice>,
+    /// What its cgroup allows.
+    pub rules: Vec<LinuxDeviceCgroup>,
+}
+
+impl Devices {
+    /// Looks up a container's devices on this machine. Fails with Docker's message if one is missing.
+    pub fn find(spec: &ContainerSpec) -> io::Result<Self> {
+        let mut nodes = BTreeMap::new();
+        let mut rules = default_rules();
+        if spec.privileged {
+            nodes.extend(walk(Path::new("/dev"), Path::new("/dev"))?);
+        }
+        // A privileged container has these already, if they exist.
+        let is_implied = |mapping: &&DeviceMapping| spec.privileged && mapping.path_on_host == mapping.target();
+        for mapping in spec.devices.iter().filter(|mapping| !is_implied(mapping)) {
+            let failed = |error| io::Error::other(format!("{MISSING_DEVICE} {:?}: {error}", mapping.path_on_host));
+            for (path, node) in resolve(mapping).map_err(failed)? {
+                rules.push(allow(node.typ(), Some(node.major()), Some(node.minor()), mapping.permissions()));
+                nodes.insert(path, node);
+            }
+        }
+        Ok(Self { nodes, rules: if spec.privileged { Vec::new() } else { rules } })
+    }
+}
+
+/// Returns true if a container has other device nodes than the default ones, or can create them.
+pub fn are_requested(spec: &ContainerSpec) -> bool {
+    let mut added = spec.capability_add.iter().filter_map(|name| capability(name));
+    spec.privileged || !spec.devices.is_empty() || added.any(|name| CREATES_NODES.contains(&name))
+}
+
+/// Returns true if a container's cgroup decides which devices it can open, so that it may have any node.
+pub fn are_controlled(spec: &ContainerSpec) -> bool {
+    !cgroup::is_unified() || are_requested(spec)
+}
+
+/// Returns true for a device that every container may open. People mount `/dev/null` to hide a file.
+pub fn is_common(status: &Stat) -> bool {
+    FileType::from_raw_mode(status.st_mode) == FileType::CharacterDevice
+        && COMMON.contains(&(major(status.st_rdev), minor(status.st_rdev)))
+}
+
+fn default_rules() -> Vec<LinuxDeviceCgroup> {
+    let numbers = COMMON.map(|(major, minor)| (major, Some(minor))).into_iter().chain(TERMINALS);
+    let open = numbers
+        .map(|(major, minor)| allow(LinuxDeviceType::C, Some(major.into()), minor.map(i64::from), ALL_PERMISSIONS));
+    open.chain([LinuxDeviceType::C, LinuxDeviceType::B].map(|kind| allow(kind, None, None, "m"))).collect()
+}
+
+fn allow(kind: LinuxDeviceType, major: Option<i64>, minor: Option<i64>, access: &str) -> LinuxDeviceCgroup {
+    let mut rule = LinuxDeviceCgroup::default();
+    rule.set_allow(true).set_typ(Some(kind)).set_major(major).set_minor(minor).set_access(Some(access.to_owned()));
+    rule
+}
+
+/// Returns the nodes of a mapping. Its source may be a symbolic link, as those in `/dev/serial/by-id` are.
+fn resolve(mapping: &DeviceMapping) -> io::Result<Vec<(PathBuf, LinuxDevice)>> {
+    let source = Path::new(&mapping.path_on_host);
+    let target = PathBuf::from(mapping.target());
+    let status = fs::metadata(source)?;
+    let nodes = if status.is_dir() { walk(source, &target)? } else { Vec::from_iter(node(target, &status)) };
+    if nodes.is_empty() { Err(io::Error::other("not a device node")) } else { Ok(nodes) }
+}
+
+/// Returns the devices below `source` as nodes below `target`. Follows no symbolic links.
+fn walk(source: &Path, target: &Path) -> io::Result<Vec<(PathBuf, LinuxDevice)>> {
+    let mut nodes = Vec::new();
+    let mut pending = vec![(source.to_owned(), target.to_owned())];
+    let mut entries = 0;
+    while let Some((directory, target)) = pending.pop() {
+        // Errors are skipped, because devices come and go.
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-            let path = entry.path();
-            // A device may vanish meanwhile.
-            let Ok(status) = entry.metadata() else { continue };
-            let kind = match status.file_type() {
-                _ if PER_CONTAINER.iter().any(|name| path == Path::new("/dev").join(name)) => continue,
-                kind if kind.is_char_device() => LinuxDeviceType::C,
-                kind if kind.is_block_device() => LinuxDeviceType::B,
-                kind => {
-                    directories.extend(kind.is_dir().then_some(path));
-                    continue;
-                }
-            };
-            let device = LinuxDeviceBuilder::default().path(path).typ(kind).uid(status.uid()).gid(status.gid());
-            let device = device.major(major(status.rdev())).minor(minor(status.rdev()));
-            devices.push(device.file_mode(status.mode() & 0o777).build()?);
+            entries += 1;
+            if entries > ENTRIES_MAX {
+                return Err(io::Error::other(format!("{} has more than {ENTRIES_MAX} entries", source.display())));
+            }
+            let path = target.join(entry.file_name());
+            match entry.metadata() {
+                Ok(_) if PER_CONTAINER.iter().any(|name| path == Path::new("/dev").join(name)) => {}
+                Ok(status) if status.is_dir() => pending.push((entry.path(), path)),
+                Ok(status) => nodes.extend(node(path, &status)),
+                Err(_) => {}
+            }
         }
     }
-    Ok(devices)
+    Ok(nodes)
+}
+
+fn node(path: PathBuf, status: &Metadata) -> Option<(PathBuf, LinuxDevice)> {
+    let kind = match status.file_type() {
+        kind if kind.is_char_device() => LinuxDeviceType::C,
+        kind if kind.is_block_device() => LinuxDeviceType::B,
+        _ => return None,
+    };
+    let mut node = LinuxDevice::default();
+    node.set_path(path.clone()).set_typ(kind);
+    node.set_major(major(status.rdev()).into()).set_minor(minor(status.rdev()).into());
+    node.set_uid(Some(status.uid())).set_gid(Some(status.gid())).set_file_mode(Some(status.mode() & 0o777));
+    Some((path, node))
 }

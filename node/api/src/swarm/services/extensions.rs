@@ -1,0 +1,66 @@
+//! Keeps `Privileged` and `Devices` across updates by clients that do not know these extensions of Swarm's spec.
+//!
+//! Such a client drops unknown fields when it reads a spec, so `docker service scale` would replace all tasks by ones
+//! without their devices.
+
+use axum::http::HeaderMap;
+use axum::http::header::USER_AGENT;
+use serde_json::Value;
+use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::{Level, json};
+
+/// Copies the extensions that the request's `body` does not mention from the `current` spec. Returns a warning if there
+/// were any.
+pub(super) fn keep_omitted(
+    spec: &mut ServiceSpec,
+    current: &ServiceSpec,
+    headers: &HeaderMap,
+    body: &str,
+) -> Option<String> {
+    let version = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()?.strip_prefix("shoal/"));
+    if version.and_then(Level::from_version) >= Some(Level::EXTENDED_SETTINGS) {
+        return None;
+    }
+    let container = &mut spec.task_template.container_spec;
+    let current = &current.task_template.container_spec;
+    let mut kept = Vec::new();
+    if current.privileged && container_field(body, "Privileged").is_none() {
+        container.privileged = true;
+        kept.push("stays privileged");
+    }
+    if !current.devices.is_empty() && container_field(body, "Devices").is_none() {
+        container.devices.clone_from(&current.devices);
+        kept.push("keeps its devices");
+    }
+    (!kept.is_empty()).then(|| format!("the service {}; 'shoal service update' can change that", kept.join(" and ")))
+}
+
+fn container_field(body: &str, name: &str) -> Option<Value> {
+    let field = |mut parent: Value, name| json::take(parent.as_object_mut()?, name);
+    ["TaskTemplate", "ContainerSpec", name].into_iter().try_fold(serde_json::from_str(body).ok()?, field)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_client_that_knows_an_extension_removes_it() {
+        let body = |fields: &str| format!(r#"{{"TaskTemplate":{{"ContainerSpec":{{{fields}}}}}}}"#);
+        let current = ServiceSpec::read(&body(r#""Privileged":true,"Devices":[{"PathOnHost":"/dev/dri"}]"#)).unwrap();
+        for (agent, fields, want) in [
+            ("Docker-Client/28.2.2 (linux)", "", (true, 1)),
+            ("shoal/0.2.0", "", (true, 1)),
+            ("shoal/0.3.0", "", (false, 0)),
+            ("curl/8", r#""privileged":false"#, (false, 1)),
+            ("curl/8", r#""Privileged":false,"Devices":[]"#, (false, 0)),
+        ] {
+            let mut spec = ServiceSpec::read(&body(fields)).unwrap();
+            let headers = HeaderMap::from_iter([(USER_AGENT, agent.parse().unwrap())]);
+            let warning = keep_omitted(&mut spec, &current, &headers, &body(fields));
+            let container = spec.task_template.container_spec;
+            assert_eq!((container.privileged, container.devices.len()), want, "{agent} {fields}");
+            assert_eq!(warning.is_some(), want != (false, 0), "{agent} {fields}");
+        }
+    }
+}

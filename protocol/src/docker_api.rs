@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 mod error;
 pub mod frame;
+mod host_paths;
 mod network;
 mod node;
 mod object;
@@ -22,6 +23,7 @@ mod usage;
 mod volume;
 
 pub use error::KnownError;
+pub use host_paths::{NodePaths, PathStatus};
 pub use network::{Network, NetworkContainer, NetworkPeer, NetworkService, NetworkTask};
 pub use node::{Description, EngineDescription, ManagerStatus, Node, NodeState, NodeStatus, Plugin, Reachability};
 pub use object::{File, FileBody};

@@ -26,7 +26,7 @@ pub const SEAL_BYTES: usize = 24 + 16;
 pub const SPEC_BYTES_MAX: usize = 8 * 1024;
 
 /// Upper bound on the length of a secret's or config's name. Source: SwarmKit, `validateConfigOrSecretAnnotations`.
-const NAME_CHARS_MAX: usize = 64;
+pub const NAME_CHARS_MAX: usize = 64;
 
 // The largest object can be expanded as a template.
 const _: () = assert!(DATA_BYTES_LIMIT <= shoal_template::PAYLOAD_BYTES_MAX);

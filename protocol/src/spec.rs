@@ -121,6 +121,11 @@ impl ServiceSpec {
         Self { task_template, networks, endpoint_spec, ..self }
     }
 
+    /// Returns true for a service that is no job, but whose tasks are not restarted after they end with status 0.
+    pub fn stays_complete(&self) -> bool {
+        !self.mode.is_job() && self.task_template.restart_policy.condition != RestartCondition::Any
+    }
+
     /// Returns the policy for updates.
     pub fn update_policy(&self) -> UpdateConfig {
         self.update_config.as_ref().map_or_else(UpdateConfig::swarm_default, UpdateConfig::with_defaults)

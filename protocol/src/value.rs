@@ -438,7 +438,7 @@ pub const RANGES_MAX: usize = 64;
 pub const VOLUMES_MAX: usize = 512;
 
 /// Start of [`NodeStatus::engine`] on nodes where shoal itself runs the containers.
-const EMBEDDED: &str = "embedded";
+pub(crate) const EMBEDDED: &str = "embedded";
 
 impl NodeStatus {
     /// Returns true if the node runs its containers with Docker's engine, which supports more than the embedded driver.

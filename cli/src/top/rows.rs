@@ -224,6 +224,7 @@ impl Source<'_> {
 
     fn service(&self, service: &Service, used: Option<(Option<f64>, u64)>) -> Row {
         let counts = service.counts();
+        let is_done = counts == (0, 0) && service.completed_replicas().is_some();
         let tone = if counts.0 >= counts.1 { Tone::Well } else { Tone::Busy };
         let update = service.update_status.as_ref().map(|update| update.state);
         let update_tone = match update {
@@ -235,7 +236,7 @@ impl Source<'_> {
             &service.id,
             [
                 plain(&service.spec.name),
-                toned(format!("{}/{}", counts.0, counts.1), tone),
+                toned(if is_done { "done".to_owned() } else { format!("{}/{}", counts.0, counts.1) }, tone),
                 quiet(service.spec.labels.get(LABEL_STACK).map_or("", String::as_str)),
                 quiet(service.spec.mode.kind().name()),
                 plain(used.and_then(|(busy, _)| busy).map_or_else(String::new, percent)),

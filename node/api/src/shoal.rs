@@ -9,6 +9,7 @@ use crate::Api;
 use crate::swarm::nodes;
 use crate::swarm::services::resolve_image;
 
+mod host_paths;
 mod layers;
 pub(crate) mod network_check;
 pub(crate) mod page;
@@ -24,6 +25,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/", get(page::show))
         .route("/shoal/page", get(page::show_contents))
         .route("/shoal/page/log/{id}", get(page::show_log))
+        .route("/shoal/paths", get(host_paths::list))
         .route("/shoal/status", get(status::status))
         .route("/shoal/networks/check", get(network_check::check))
         .route("/shoal/stats", get(stats::list))

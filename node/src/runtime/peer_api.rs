@@ -45,7 +45,7 @@ fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
         Method::GET | Method::HEAD | Method::PUT if task_route == Some("archive") => is_manager,
         Method::GET if matches!(path, "/shoal/networks/check" | "/shoal/stats" | "/shoal/volumes") => true,
         Method::GET if path.starts_with("/shoal/layers/") => true,
-        Method::GET if path == "/shoal/tagged" => is_manager,
+        Method::GET if matches!(path, "/shoal/paths" | "/shoal/tagged") => is_manager,
         Method::GET => task_route == Some("logs") || is_manager && (is_volume || is_exec || path == "/shoal/images"),
         Method::POST => {
             matches!(path, "/shoal/self/drain" | "/shoal/self/resume")
@@ -82,6 +82,8 @@ mod tests {
             (Method::GET, "/tasks/abc/logs", false, true),
             (Method::GET, "/shoal/networks/check", false, true),
             (Method::GET, "/shoal/stats", false, true),
+            (Method::GET, "/shoal/paths", true, true),
+            (Method::GET, "/shoal/paths", false, false),
             (Method::GET, "/shoal/layers/sha256:aa", false, true),
             (Method::GET, "/images/get", true, false),
             (Method::GET, "/shoal/images", true, true),

@@ -15,6 +15,9 @@ pub enum KnownError {
     /// An update would change more of a secret or config than its labels. Source: SwarmKit, `UpdateSecret`.
     #[error("only updates to Labels are allowed")]
     ImmutableData,
+    /// An update names another version than the object has.
+    #[error("update out of sequence")]
+    OutOfSequence,
     /// A backup failed to decrypt.
     #[error("failed to open the backup: the passphrase is wrong or the file is damaged")]
     WrongPassphrase,
@@ -23,7 +26,7 @@ pub enum KnownError {
 impl KnownError {
     /// Recognises the message of a response, which may have a prefix such as Swarm's `rpc error: …`.
     pub fn parse(message: &str) -> Option<Self> {
-        [Self::NotInCluster, Self::ImmutableData, Self::WrongPassphrase]
+        [Self::NotInCluster, Self::ImmutableData, Self::OutOfSequence, Self::WrongPassphrase]
             .into_iter()
             .find(|known| message.contains(&known.to_string()))
     }
@@ -37,6 +40,7 @@ mod tests {
     fn messages_of_released_daemons_are_recognised() {
         for (message, want) in [
             ("rpc error: code = InvalidArgument desc = only updates to Labels are allowed", Some(ImmutableData)),
+            (&crate::write::WriteError::OutOfSequence.to_string(), Some(OutOfSequence)),
             ("failed to open the backup: the passphrase is wrong or the file is damaged", Some(WrongPassphrase)),
             ("This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state.", None),
         ] {

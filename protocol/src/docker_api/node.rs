@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{TlsInfo, Version};
-use crate::spec::{NodeSpec, Platform, Reservations, is_zero};
+use crate::spec::constraint::ConstraintKey;
+use crate::spec::{Constraint, NodeSpec, Platform, Reservations, is_zero};
+use crate::token::Role;
 
 /// A node of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +31,29 @@ pub struct Node {
     /// State of the node as a manager; `None` for workers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub manager_status: Option<ManagerStatus>,
+}
+
+impl Node {
+    /// Returns true if the node runs its containers with Docker Engine.
+    pub fn has_engine(&self) -> bool {
+        !self.description.engine.plugins.iter().any(|plugin| plugin.name.starts_with(crate::value::EMBEDDED))
+    }
+
+    /// Returns true if a placement constraint holds for the node.
+    pub fn satisfies(&self, constraint: &Constraint) -> bool {
+        let Description { hostname, platform, engine, .. } = &self.description;
+        constraint.holds_for(match &constraint.key {
+            ConstraintKey::Ip => return constraint.holds_for_ip(self.status.addr.parse().ok()),
+            ConstraintKey::NodeId => &self.id,
+            ConstraintKey::Hostname => hostname,
+            ConstraintKey::Role if self.spec.role == Role::Manager => "manager",
+            ConstraintKey::Role => "worker",
+            ConstraintKey::Os => &platform.os,
+            ConstraintKey::Architecture => &platform.architecture,
+            ConstraintKey::NodeLabel(name) => self.spec.labels.get(name).map_or("", String::as_str),
+            ConstraintKey::EngineLabel(name) => engine.labels.get(name).map_or("", String::as_str),
+        })
+    }
 }
 
 /// A node's description of itself.

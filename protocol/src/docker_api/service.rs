@@ -93,7 +93,7 @@ pub struct UpdateStatus {
 }
 
 impl Service {
-    /// Returns the number of running and of desired tasks. For a job, the second one shrinks as tasks complete. Both
+    /// Returns the number of running and of desired tasks. The second one shrinks as tasks complete for good. Both
     /// are 0 if tasks were not counted.
     pub fn counts(&self) -> (u64, u64) {
         let Some(status) = self.service_status else { return (0, 0) };
@@ -101,9 +101,18 @@ impl Service {
             ModeKind::ReplicatedJob { completions, .. } => {
                 status.desired_tasks.min(completions.saturating_sub(status.completed_tasks))
             }
-            ModeKind::Replicated { .. } | ModeKind::Global | ModeKind::GlobalJob => status.desired_tasks,
+            ModeKind::Replicated { .. } | ModeKind::Global | ModeKind::GlobalJob => {
+                status.desired_tasks.saturating_sub(self.completed_replicas().unwrap_or(0))
+            }
         };
         (status.running_tasks, desired)
+    }
+
+    /// Returns the number of replicas that have done their work and are not started again, as those of a migration;
+    /// `None` if there are none, and for a job.
+    pub fn completed_replicas(&self) -> Option<u64> {
+        let status = self.service_status.filter(|_| self.spec.stays_complete())?;
+        Some(status.completed_tasks).filter(|count| *count > 0)
     }
 }
 

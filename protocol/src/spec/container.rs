@@ -103,7 +103,7 @@ pub struct ContainerSpec {
     pub image: String,
     /// What the tag in `image` resolved to when the service was written, so that all tasks run the same image: a
     /// reference with a digest, or the IDs of a loaded image, one for each platform. Empty if each node resolves
-    /// `image` itself. The daemon overwrites what a client sends here, and does not show the field.
+    /// `image` itself. The daemon fills it in unless a client restores an earlier spec, and shows it only on request.
     #[serde(skip_serializing_if = "is_zero")]
     pub resolved_images: Vec<String>,
     /// Labels of the container.

@@ -87,7 +87,7 @@ fn replicas(service: &Service) -> String {
         .as_ref()
         .map_or((0, 0, 0), |status| (status.running_tasks, status.desired_tasks, status.completed_tasks));
     let total = match service.spec.mode.kind() {
-        ModeKind::Replicated { .. } | ModeKind::Global => None,
+        ModeKind::Replicated { .. } | ModeKind::Global => service.completed_replicas().map(|_| desired.max(completed)),
         ModeKind::ReplicatedJob { completions, .. } => Some(completions),
         ModeKind::GlobalJob => Some(desired + completed),
     };

@@ -15,6 +15,8 @@ pub(crate) struct Extras {
     pub status: bool,
     /// `insertDefaults=true`: adds the settings that the user left out, with their defaults.
     pub defaults: bool,
+    /// `resolvedImages=true`: adds the images that tags were resolved to.
+    pub(crate) resolved_images: bool,
 }
 
 /// Renders a service with the requested extras.
@@ -24,13 +26,24 @@ pub(crate) fn service(view: &ServiceView, extras: Extras) -> Service {
     let previous = object.previous_spec.as_deref().and_then(|spec| ServiceSpec::read(spec).ok());
     // The state of an earlier spec's update does not apply to the current spec.
     let progress = object.progress_of_update(view.progress.as_ref());
+    let show = |spec: &ServiceSpec| {
+        let mut shown = spec.as_shown();
+        if extras.resolved_images {
+            shown
+                .task_template
+                .container_spec
+                .resolved_images
+                .clone_from(&spec.task_template.container_spec.resolved_images);
+        }
+        shown
+    };
     Service {
         id: view.id.to_string(),
         version: Version { index: object.index },
         created_at: object.created.to_string(),
         updated_at: object.updated.to_string(),
-        spec: if extras.defaults { view.spec.with_defaults() } else { view.spec.as_shown() },
-        previous_spec: previous.map(|spec| spec.as_shown()),
+        spec: if extras.defaults { view.spec.with_defaults() } else { show(&view.spec) },
+        previous_spec: previous.as_ref().map(show),
         endpoint: endpoint(view),
         update_status: view.unreadable.as_deref().map(unreadable).or_else(|| progress.map(update_status)),
         service_status: extras.status.then_some(ServiceStatus {

@@ -9,7 +9,7 @@ use shoal_control::store::Store;
 use shoal_protocol::docker_api::VirtualIp;
 use shoal_protocol::object::{Kind, ObjectHead, network};
 use shoal_protocol::record::{Key, SlotName};
-use shoal_protocol::spec::{Mode, ModeKind};
+use shoal_protocol::spec::{ModeKind, ServiceSpec};
 use shoal_protocol::token::Role;
 use shoal_protocol::value::{ServiceObject, Slot, SlotTask};
 use shoal_protocol::{NodeId, ObjectId, ServiceId, TaskState, codec};
@@ -59,7 +59,7 @@ impl Source<'_> {
                 _ => self.unreadable_service(id).map(|(object, spec, reason)| (object, spec, Some(reason)))?,
             };
             let progress = self.store.progress(id).cloned();
-            let counts = if query.counts { self.counts(id, &object, &spec.mode, &up) } else { TaskCounts::default() };
+            let counts = if query.counts { self.counts(id, &object, &spec, &up) } else { TaskCounts::default() };
             let addresses = self.virtual_addresses(id);
             Some(ServiceView { id, object, spec, unreadable, addresses, progress, counts })
         });
@@ -249,16 +249,26 @@ impl Source<'_> {
         !self.store.is_listed(node) || (self.state)(node) == NodeState::Down
     }
 
-    fn counts(&self, service: ServiceId, object: &ServiceObject, mode: &Mode, up: &BTreeSet<NodeId>) -> TaskCounts {
+    fn counts(
+        &self,
+        service: ServiceId,
+        object: &ServiceObject,
+        spec: &ServiceSpec,
+        up: &BTreeSet<NodeId>,
+    ) -> TaskCounts {
+        let mode = &spec.mode;
         let mut counts = TaskCounts::default();
         for (_, slot) in self.store.slots(service) {
             let mut is_done = false;
-            for task in &slot.tasks {
+            for (age, task) in slot.tasks.iter().enumerate() {
                 let report = task.node.and_then(|node| self.store.report(node, task.id));
                 let state = self.state_of(task, up);
                 let wanted = task.desired <= TaskState::Running;
                 if mode.is_job() {
                     is_done |= is_complete(task, report, object.index);
+                } else if spec.stays_complete() {
+                    // An earlier success must not hide that the last run failed.
+                    is_done |= age == 0 && state == TaskState::Complete && task.desired != TaskState::Remove;
                 } else {
                     counts.completed += u64::from(state == TaskState::Complete);
                 }

@@ -40,6 +40,8 @@ const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 pub(crate) struct ListQuery {
     filters: Option<String>,
     status: Option<String>,
+    #[serde(rename = "resolvedImages")]
+    resolved_images: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -65,7 +67,7 @@ pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>)
     let status = query::is_true(query.status.as_deref());
     let selection = SnapshotQuery { services: Selector::All, counts: status, ..SnapshotQuery::default() };
     let snapshot = api.backend.snapshot(selection).await?;
-    let extras = Extras { status, defaults: false };
+    let extras = Extras { status, defaults: false, resolved_images: query::is_true(query.resolved_images.as_deref()) };
     let services = snapshot.services.iter().filter(|service| matches_filters(service, &filters));
     render::listing(&services.map(|service| render::service(service, extras)).collect::<Vec<_>>())
 }
@@ -87,7 +89,7 @@ pub(crate) async fn inspect(
 ) -> Result<Json<impl serde::Serialize>, ApiError> {
     let status = query::is_true(query.status.as_deref());
     let (_, service) = api.service(&name, status).await?;
-    let extras = Extras { status, defaults: query::is_true(query.insert_defaults.as_deref()) };
+    let extras = Extras { status, defaults: query::is_true(query.insert_defaults.as_deref()), resolved_images: false };
     Ok(Json(render::service(&service, extras)))
 }
 

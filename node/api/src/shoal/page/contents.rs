@@ -228,9 +228,12 @@ impl Contents {
         html.markup("<tr><td title=\"").text(service.id).markup("\">").text(&spec.name);
         labels(html, &spec.labels);
         let counts = service.counts;
-        let class = if counts.running >= counts.desired { "dot well" } else { "dot busy" };
+        let completed = if spec.stays_complete() { counts.completed } else { 0 };
+        let class = if counts.running + completed >= counts.desired { "dot well" } else { "dot busy" };
         html.markup("</td><td class=\"short\"><span class=\"").text(class).markup("\">");
-        html.text(format_args!("{} of {}", counts.running, counts.desired)).markup("</span>");
+        let is_done = counts.running == 0 && completed >= counts.desired.max(1);
+        let tasks = if is_done { "done".to_owned() } else { format!("{} of {}", counts.running, counts.desired) };
+        html.text(tasks).markup("</span>");
         let update = service.object.progress_of_update(service.progress.as_ref());
         if let Some(update) = update.filter(|update| update.completed.is_none()) {
             html.markup("<small>").text(update.state.name()).markup("</small>");

@@ -28,7 +28,7 @@ impl Source<'_> {
         let copies = self.copies();
         let shortfall = |(id, object, spec): (ServiceId, &ServiceObject, &ServiceSpec)| {
             let reason = self.service_reason(id, object, spec, &up, now).or_else(|| self.unused_copy(spec, &copies))?;
-            let TaskCounts { running, desired, .. } = self.counts(id, object, &spec.mode, &up);
+            let TaskCounts { running, desired, .. } = self.counts(id, object, spec, &up);
             Some(UnderReplicatedService { id, name: spec.name.clone(), running, desired, reason })
         };
         self.store.services().filter_map(shortfall).collect()

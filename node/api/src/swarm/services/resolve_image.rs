@@ -48,6 +48,7 @@ pub(crate) async fn tagged(
 pub(crate) async fn changed(State(api): State<Api>, Path(name): Path<String>) -> Result<Json<Value>, ApiError> {
     let (_, service) = api.service(&name, false).await?;
     let mut spec = service.spec.clone();
+    spec.task_template.container_spec.resolved_images.clear();
     api.resolve_image(service.id, &mut spec, Some(&service.spec), Some(true), None).await?;
     Ok(Json(json!({"Changed": !spec.has_same_tasks(&service.spec)})))
 }
@@ -63,10 +64,13 @@ impl Api {
         requested: Option<bool>,
         auth: Option<&RegistryAuth>,
     ) -> Result<Option<String>, ApiError> {
-        let Some(lookup) = decision::prepare(spec, previous, requested) else { return Ok(None) };
-        if self.backend.snapshot(SnapshotQuery::default()).await?.level < Level::RESOLVED_IMAGES {
+        let is_supported = self.backend.snapshot(SnapshotQuery::default()).await?.level >= Level::RESOLVED_IMAGES;
+        if is_supported && decision::is_restored(spec) {
             return Ok(None);
         }
+        let Some(lookup) = decision::prepare(spec, previous, requested).filter(|_| is_supported) else {
+            return Ok(None);
+        };
         let resolution = match lookup.on_node_images(&self.node_images(&lookup.tag, id).await?) {
             Step::Done(resolution) => resolution,
             Step::QueryRegistry => {

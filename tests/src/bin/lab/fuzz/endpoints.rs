@@ -117,6 +117,7 @@ pub const ENDPOINTS: [Endpoint; 128] = [
         ..plain(VOLUMES)
     }),
     node("POST", "/shoal/volumes/{name}/move", |_| body(VOLUMES, json!({"To": "self", "From": "a"}))),
+    node("GET", "/shoal/paths", |_| query(NO_NAMES, vec![("paths", json!(["/tmp"]))])),
     node("GET", "/shoal/tagged", |_| query(NO_NAMES, vec![("tag", json!("a:1")), ("service", json!("<service>"))])),
     node("GET", "/shoal/services/{name}/image", |_| query(SERVICES, Vec::new())),
     node("POST", "/shoal/services/{name}/move", |_| body(SERVICES, json!({"To": "self"}))),

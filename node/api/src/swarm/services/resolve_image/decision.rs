@@ -66,6 +66,15 @@ pub(super) struct Resolution {
     pub(super) warning: Option<String>,
 }
 
+/// Returns true if a spec brings valid resolved images of its own, as one does that a client restores.
+pub(super) fn is_restored(spec: &ServiceSpec) -> bool {
+    let container = &spec.task_template.container_spec;
+    let Some(tag) = Reference::parse(&container.image).map(Reference::with_default_tag) else { return false };
+    let prefix = format!("{tag}@");
+    let images = &container.resolved_images;
+    !images.is_empty() && images.iter().all(|image| is_digest(image.strip_prefix(&prefix).unwrap_or(image)))
+}
+
 /// Replaces the resolved images in `spec` by those of the `previous` spec, or clears them if the image name changed.
 /// Returns the lookup that the write needs, if any.
 ///

@@ -18,12 +18,14 @@ use crate::filter::{Filter, query};
 
 mod display;
 mod jobs;
+mod watchdog;
 
 use display::Display;
-pub(crate) use jobs::Stand;
+pub(crate) use jobs::Verdict;
+pub(crate) use watchdog::{Observations, Watchdog};
 
 /// Time between two requests for the service's state.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Upper bound on the services that are asked for at the same time. A daemon serves a limited number of requests.
 const REQUESTS_MAX: usize = 16;
 /// Default time for which all tasks have to run before the service counts as converged.
@@ -31,15 +33,15 @@ const MONITOR_DEFAULT: Duration = Duration::from_secs(5);
 
 /// The state of a service's tasks at one point in time.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Look {
+struct Progress {
     /// Lines that sum up the progress.
-    sums: Vec<String>,
+    summary: Vec<String>,
     /// Number of desired tasks.
     total: u64,
     /// Number of tasks that run, or have done their work and are not started again.
     running: u64,
     /// The error of a task that has failed and is not started again.
-    given_up: Option<String>,
+    final_error: Option<String>,
     /// State and error of each slot, by its name.
     slots: BTreeMap<String, (TaskState, String)>,
 }
@@ -73,9 +75,9 @@ impl Asked {
 pub(crate) async fn wait(client: &Client, id: &str, name: &str, asked: Asked, quiet: bool) -> Result<(), CliError> {
     let mut display = if quiet { Display::Silent } else { Display::new() };
     let service = Changed { id: id.to_owned(), name: name.to_owned(), asked };
-    let turns = Semaphore::new(1);
+    let permits = Semaphore::new(1);
     let result = tokio::select! {
-        result = converge(client, &service, &turns, &mut display) => result,
+        result = converge(client, &service, &permits, None, &mut display) => result,
         _ = tokio::signal::ctrl_c() => {
             display.finish();
             eprintln!("Operation continuing in background.\nUse `shoal service ps {name}` to check progress.");
@@ -93,125 +95,158 @@ pub(crate) struct Changed {
     pub(crate) asked: Asked,
 }
 
-/// Waits for the services of a stack as [`wait`] does, for all at the same time. The error names each that failed.
-pub(crate) async fn wait_for_stack(
-    client: &Client,
-    stack: &str,
-    services: &[Changed],
-    quiet: bool,
-) -> Result<(), CliError> {
-    let names: Vec<&str> = services.iter().map(|service| &*service.name).collect();
-    let mut displays = if quiet { names.iter().map(|_| Display::Silent).collect() } else { Display::of_each(&names) };
-    let turns = Semaphore::new(REQUESTS_MAX);
-    let mut failures = Vec::new();
-    let each = services.iter().zip(&mut displays).map(async |(service, display)| {
-        let error = converge(client, service, &turns, display).await.err();
-        error.iter().for_each(|error| display.verify(&error.to_string()));
-        display.finish();
-        error.map(|error| format!("{}: {error}", service.name))
-    });
-    let mut each: FuturesUnordered<_> = each.collect();
-    let is_interrupted = tokio::select! {
-        () = async { while let Some(failure) = each.next().await { failures.extend(failure) } } => false,
-        _ = tokio::signal::ctrl_c() => true,
-    };
-    drop(each);
-    displays.iter_mut().for_each(Display::finish);
-    if is_interrupted {
-        eprintln!("Operation continuing in background.\nUse `shoal stack ps {stack}` to check progress.");
-    }
-    if failures.is_empty() { Ok(()) } else { Err(CliError::Failed(failures.join("\n"))) }
+/// The result of waiting for the services of a stack.
+pub(crate) struct StackOutcome<'a> {
+    /// The services that failed, each with a message that names it.
+    pub(crate) failures: Vec<(&'a Changed, String)>,
+    pub(crate) is_interrupted: bool,
 }
 
-/// Reads a service and the tasks that count for its change, once one of `turns` is free.
-async fn read(client: &Client, changed: &Changed, turns: &Semaphore) -> Result<(Service, Vec<Task>), CliError> {
+/// Waits for the services of a stack as [`wait`] does, for all at the same time, and until the watchdog gives up.
+pub(crate) async fn wait_for_stack<'a>(
+    client: &Client,
+    services: &'a [Changed],
+    watchdog: &Watchdog,
+    quiet: bool,
+) -> StackOutcome<'a> {
+    let names: Vec<&str> = services.iter().map(|service| &*service.name).collect();
+    let mut displays =
+        if quiet { names.iter().map(|_| Display::Silent).collect() } else { Display::for_services(&names) };
+    let permits = Semaphore::new(REQUESTS_MAX);
+    let mut failures = Vec::new();
+    let waits = services.iter().zip(&mut displays).map(async |(service, display)| {
+        let error = converge(client, service, &permits, Some(watchdog), display).await.err();
+        error.iter().for_each(|error| display.verify(&error.to_string()));
+        display.finish();
+        error.map(|error| (service, format!("{}: {error}", service.name)))
+    });
+    let mut waits: FuturesUnordered<_> = waits.collect();
+    let is_interrupted = tokio::select! {
+        () = async { while let Some(failure) = waits.next().await { failures.extend(failure) } } => false,
+        _ = tokio::signal::ctrl_c() => true,
+    };
+    drop(waits);
+    displays.iter_mut().for_each(Display::finish);
+    StackOutcome { failures, is_interrupted }
+}
+
+/// Reads a service and the tasks that count for its change.
+pub(crate) async fn read(client: &Client, changed: &Changed) -> Result<(Service, Vec<Task>), CliError> {
     let mut filters = vec![Filter::new("service", &changed.id)];
     if changed.asked != Asked::Beside {
         filters.push(Filter::new("_up-to-date", "true"));
     }
-    let _turn = turns.acquire().await;
     let service = client.get(&format!("/services/{}?status=true", escape(&changed.id))).await?;
     Ok((service, client.get(&format!("/tasks?{}", query(&filters))).await?))
 }
 
-/// Follows a service until it has converged.
+/// Polls a service until it has converged.
 async fn converge(
     client: &Client,
     changed: &Changed,
-    turns: &Semaphore,
+    permits: &Semaphore,
+    watchdog: Option<&Watchdog>,
     display: &mut Display,
 ) -> Result<(), CliError> {
-    let name = &changed.name;
-    let asked = changed.asked;
-    let mut converged_since: Option<Instant> = None;
-    let mut failure: Option<String> = None;
+    let mut convergence = Convergence::default();
+    let mut observations = Observations::default();
     loop {
-        let (service, tasks) = read(client, changed, turns).await?;
-        if service.spec.mode.is_job() {
-            let (look, stand) = jobs::measure(&service, &tasks);
-            display.show(&look);
-            match stand {
-                jobs::Stand::UnderWay => {}
-                jobs::Stand::Done => {
-                    display.verify("job complete");
-                    return Ok(());
-                }
-                jobs::Stand::Failed(reason) => return Err(CliError::Failed(format!("job failed: {reason}"))),
+        let permit = permits.acquire().await;
+        let (service, tasks) = read(client, changed).await?;
+        drop(permit);
+        let verdict = match service.spec.mode.is_job() {
+            true => show_job(&service, &tasks, display),
+            false => convergence.observe(changed, &service, &tasks, display),
+        };
+        let failure = match verdict {
+            Verdict::Done => return Ok(()),
+            Verdict::Failed(reason) => Some(reason),
+            Verdict::InProgress => {
+                watchdog.and_then(|watchdog| watchdog.check(&mut observations, &tasks, Instant::now()))
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
-            continue;
-        }
-        let look = measure(&service, &tasks);
-        let update = service.update_status.as_ref();
-        let state = update.map(|update| update.state);
-        let message = update.map_or("", |update| update.message.as_str());
-        let is_under_way = matches!(state, Some(UpdateState::Updating | UpdateState::RollbackStarted));
-        let all_run = look.running == look.total && !is_under_way;
-        display.show(&look);
-        match state {
-            Some(UpdateState::Paused | UpdateState::RollbackPaused) if asked == Asked::Beside && !all_run => {}
-            Some(UpdateState::Paused | UpdateState::RollbackPaused) if asked == Asked::Beside => {
-                display.verify(&format!("Service {name} converged; {message}"));
-                return Ok(());
-            }
-            Some(UpdateState::Paused) => {
-                return Err(CliError::Failed(format!("service update paused: {message}")));
-            }
-            Some(UpdateState::RollbackPaused) => {
-                return Err(CliError::Failed(format!("service rollback paused: {message}")));
-            }
-            Some(UpdateState::RollbackStarted) if asked == Asked::Forward && failure.is_none() => {
-                display.verify(message);
-                failure = Some(message.to_owned());
-            }
-            // The update itself has already watched its tasks for the monitor period.
-            Some(UpdateState::Completed | UpdateState::RollbackCompleted) if all_run && look.total > 0 => {
-                return converged(name, failure.or_else(|| rolled_back(state, asked, message)), display);
-            }
-            _ => {}
-        }
-        if let Some(error) = look.given_up.filter(|_| !is_under_way) {
-            return Err(CliError::Failed(format!(
-                "a task has failed, and its restart policy starts no other: {error}"
-            )));
-        }
-        if all_run {
-            let since = *converged_since.get_or_insert_with(Instant::now);
-            let Some(left) = monitor(&service, state).checked_sub(since.elapsed()).filter(|left| !left.is_zero())
-            else {
-                return converged(name, failure, display);
-            };
-            let seconds = left.as_secs_f64().ceil();
-            display.verify(&format!("Waiting {seconds} seconds to verify that tasks are stable..."));
-        } else if converged_since.take().is_some() {
-            display.verify("Detected task failure");
+        };
+        if let Some(reason) = failure {
+            return Err(CliError::Failed(reason));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
+fn show_job(service: &Service, tasks: &[Task], display: &mut Display) -> Verdict {
+    let (progress, verdict) = jobs::measure(service, tasks);
+    display.show(&progress);
+    match verdict {
+        Verdict::InProgress => {}
+        Verdict::Done => display.verify("job complete"),
+        Verdict::Failed(reason) => return Verdict::Failed(format!("job failed: {reason}")),
+    }
+    verdict
+}
+
+/// What earlier polls have shown of a service that is no job.
+#[derive(Default)]
+struct Convergence {
+    /// The time since which all tasks run.
+    running_since: Option<Instant>,
+    rollback_reason: Option<String>,
+}
+
+impl Convergence {
+    fn observe(&mut self, changed: &Changed, service: &Service, tasks: &[Task], display: &mut Display) -> Verdict {
+        let name = &changed.name;
+        let asked = changed.asked;
+        let progress = measure(service, tasks);
+        let update = service.update_status.as_ref();
+        let state = update.map(|update| update.state);
+        let message = update.map_or("", |update| update.message.as_str());
+        let is_updating = matches!(state, Some(UpdateState::Updating | UpdateState::RollbackStarted));
+        let all_run = progress.running == progress.total && !is_updating;
+        display.show(&progress);
+        match state {
+            Some(UpdateState::Paused | UpdateState::RollbackPaused) if asked == Asked::Beside && !all_run => {}
+            Some(UpdateState::Paused | UpdateState::RollbackPaused) if asked == Asked::Beside => {
+                display.verify(&format!("Service {name} converged; {message}"));
+                return Verdict::Done;
+            }
+            Some(UpdateState::Paused) => {
+                return Verdict::Failed(format!("service update paused: {message}"));
+            }
+            Some(UpdateState::RollbackPaused) => {
+                return Verdict::Failed(format!("service rollback paused: {message}"));
+            }
+            Some(UpdateState::RollbackStarted) if asked == Asked::Forward && self.rollback_reason.is_none() => {
+                display.verify(message);
+                self.rollback_reason = Some(message.to_owned());
+            }
+            // The update itself has already watched its tasks for the monitor period.
+            Some(UpdateState::Completed | UpdateState::RollbackCompleted) if all_run && progress.total > 0 => {
+                return converged(
+                    name,
+                    self.rollback_reason.take().or_else(|| rolled_back(state, asked, message)),
+                    display,
+                );
+            }
+            _ => {}
+        }
+        if let Some(error) = progress.final_error.filter(|_| !is_updating) {
+            return Verdict::Failed(format!("a task has failed, and its restart policy starts no other: {error}"));
+        }
+        if all_run {
+            let since = *self.running_since.get_or_insert_with(Instant::now);
+            let Some(left) = monitor(service, state).checked_sub(since.elapsed()).filter(|left| !left.is_zero()) else {
+                return converged(name, self.rollback_reason.take(), display);
+            };
+            let seconds = left.as_secs_f64().ceil();
+            display.verify(&format!("Waiting {seconds} seconds to verify that tasks are stable..."));
+        } else if self.running_since.take().is_some() {
+            display.verify("Detected task failure");
+        }
+        Verdict::InProgress
+    }
+}
+
 /// Returns how far the present run of a job is.
-pub(crate) fn job(service: &Service, tasks: &[Task]) -> Stand {
+pub(crate) fn job_verdict(service: &Service, tasks: &[Task]) -> Verdict {
     jobs::measure(service, tasks).1
 }
 
@@ -234,21 +269,21 @@ fn monitor(service: &Service, state: Option<UpdateState>) -> Duration {
 /// Returns why an update was rolled back, if that is over already: without a task to replace it may be over before it
 /// was seen.
 fn rolled_back(state: Option<UpdateState>, asked: Asked, message: &str) -> Option<String> {
-    let is_news = state == Some(UpdateState::RollbackCompleted) && asked == Asked::Forward;
-    is_news.then(|| message.strip_prefix("rollback completed: ").unwrap_or(message).to_owned())
+    let is_unexpected = state == Some(UpdateState::RollbackCompleted) && asked == Asked::Forward;
+    is_unexpected.then(|| message.strip_prefix("rollback completed: ").unwrap_or(message).to_owned())
 }
 
-fn converged(name: &str, failure: Option<String>, display: &mut Display) -> Result<(), CliError> {
+fn converged(name: &str, failure: Option<String>, display: &mut Display) -> Verdict {
     display.verify(&format!("Service {name} converged"));
     match failure {
-        Some(reason) => Err(CliError::Failed(format!("service rolled back: {reason}"))),
-        None => Ok(()),
+        Some(reason) => Verdict::Failed(format!("service rolled back: {reason}")),
+        None => Verdict::Done,
     }
 }
 
 /// Counts one task per slot: the one with a desired state up to running. If there are two, the one that has got further
 /// counts.
-fn measure(service: &Service, tasks: &[Task]) -> Look {
+fn measure(service: &Service, tasks: &[Task]) -> Progress {
     let mut by_slot: BTreeMap<String, &Task> = BTreeMap::new();
     for task in tasks.iter().filter(|task| task.desired_state <= TaskState::Running) {
         let best = by_slot.entry(slot_key(task)).or_insert(task);
@@ -256,7 +291,7 @@ fn measure(service: &Service, tasks: &[Task]) -> Look {
             *best = task;
         }
     }
-    for task in newest(tasks.iter()).into_values().filter(|task| may_be_last(task)) {
+    for task in newest_by_slot(tasks.iter()).into_values().filter(|task| may_be_last(task)) {
         by_slot.entry(slot_key(task)).or_insert(task);
     }
     let total = match service.spec.mode.kind() {
@@ -266,16 +301,17 @@ fn measure(service: &Service, tasks: &[Task]) -> Look {
             counted.max(by_slot.len() as u64)
         }
     };
-    let is_over = |task: &Task| task.desired_state > TaskState::Running;
-    let is_done = |task: &Task| is_over(task) && task.status.state == TaskState::Complete;
+    let is_retired = |task: &Task| task.desired_state > TaskState::Running;
+    let is_done = |task: &Task| is_retired(task) && task.status.state == TaskState::Complete;
     let running =
         by_slot.values().filter(|task| task.status.state == TaskState::Running || is_done(task)).count() as u64;
     // With fewer replicas than slots, the one that failed may be about to go.
-    let given_up = by_slot.values().find(|task| is_over(task) && !is_done(task) && by_slot.len() as u64 <= total);
-    let given_up = given_up.map(|task| task.status.err.clone());
-    let sums = vec![format!("overall progress: {running} out of {total} tasks")];
-    let ended =
-        newest(tasks.iter().filter(|task| matches!(task.status.state, TaskState::Complete | TaskState::Failed)));
+    let final_error = by_slot.values().find(|task| is_retired(task) && !is_done(task) && by_slot.len() as u64 <= total);
+    let final_error = final_error.map(|task| task.status.err.clone());
+    let summary = vec![format!("overall progress: {running} out of {total} tasks")];
+    let ended = newest_by_slot(
+        tasks.iter().filter(|task| matches!(task.status.state, TaskState::Complete | TaskState::Failed)),
+    );
     let shown = |task: &Task| {
         let before = ended.get(&slot_key(task)).filter(|_| task.status.state < TaskState::Running);
         let remark = match (remark(task), before.map(|before| &*before.status.err)) {
@@ -285,11 +321,11 @@ fn measure(service: &Service, tasks: &[Task]) -> Look {
         };
         (slot_name(task), (task.status.state, remark))
     };
-    Look { sums, total, running, given_up, slots: by_slot.into_values().map(shown).collect() }
+    Progress { summary, total, running, final_error, slots: by_slot.into_values().map(shown).collect() }
 }
 
 /// Returns the newest of these tasks for each slot.
-fn newest<'a>(tasks: impl Iterator<Item = &'a Task>) -> BTreeMap<String, &'a Task> {
+pub(crate) fn newest_by_slot<'a>(tasks: impl Iterator<Item = &'a Task>) -> BTreeMap<String, &'a Task> {
     let mut newest: BTreeMap<String, &Task> = BTreeMap::new();
     for task in tasks {
         let known = newest.entry(slot_key(task)).or_insert(task);
@@ -365,10 +401,10 @@ mod tests {
             task(2, "running", "pending", "no suitable node"),
             task(4, "shutdown", "running", ""),
         ];
-        let look = measure(&service, &tasks);
-        assert_eq!((look.running, look.total), (1, 3));
-        assert_eq!(look.slots["2"].1, "no suitable node");
-        assert_eq!(look.slots.len(), 2);
+        let progress = measure(&service, &tasks);
+        assert_eq!((progress.running, progress.total), (1, 3));
+        assert_eq!(progress.slots["2"].1, "no suitable node");
+        assert_eq!(progress.slots.len(), 2);
     }
 
     #[test]
@@ -390,8 +426,8 @@ mod tests {
                 spec: read_value(json!({"RestartPolicy": {"Condition": condition}})).unwrap(),
                 ..task(1, desired, state, "")
             };
-            let look = measure(&service, &states.iter().enumerate().map(of).collect::<Vec<_>>());
-            assert_eq!((look.running, look.given_up.is_some()), want, "{condition}: {states:?}");
+            let progress = measure(&service, &states.iter().enumerate().map(of).collect::<Vec<_>>());
+            assert_eq!((progress.running, progress.final_error.is_some()), want, "{condition}: {states:?}");
         }
     }
 

@@ -83,12 +83,17 @@ pub(crate) fn warn(warnings: &[String]) {
 
 /// Warns if the replicas of a service begin to get a volume each. `old` is its spec up to now.
 pub(crate) fn warn_of_split_volumes(spec: &ServiceSpec, old: Option<&ServiceSpec>) {
+    warn(&split_volume_warnings(spec, old));
+}
+
+pub(crate) fn split_volume_warnings(spec: &ServiceSpec, old: Option<&ServiceSpec>) -> Vec<String> {
     let known = old.map(ServiceSpec::split_volumes).unwrap_or_default();
-    for volume in spec.split_volumes().difference(&known) {
+    let warning = |volume: &&str| {
         let name = if spec.name.is_empty() { "the service" } else { &spec.name };
-        warn(&[format!(
+        format!(
             "replicas of {name} on different nodes each get a volume {volume} with files of its own; the label \
              {VOLUMES}={SHARED} keeps them on one node, and {VOLUMES}={PER_REPLICA} says that this is wanted"
-        )]);
-    }
+        )
+    };
+    spec.split_volumes().difference(&known).map(warning).collect()
 }

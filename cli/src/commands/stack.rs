@@ -1,21 +1,31 @@
 //! The commands `shoal stack …`. A stack is what has its name in the label [`NAMESPACE_LABEL`], so Docker's client and
 //! this one find the same objects.
 
+mod apply;
+mod binds;
+mod cluster;
 mod config;
 mod deploy;
+mod failure;
 mod files;
+mod history;
+mod images;
 mod ls;
-mod objects;
 mod plan;
 mod ps;
 mod rm;
+mod rollback;
 mod services;
+#[cfg(test)]
+mod testing;
 mod wait;
 
 use std::collections::BTreeMap;
 
 use clap::Subcommand;
+use sha2::{Digest, Sha256};
 use shoal_compose::NAMESPACE_LABEL;
+use shoal_protocol::object::NAME_CHARS_MAX;
 
 use crate::client::Client;
 use crate::error::CliError;
@@ -37,6 +47,8 @@ pub(crate) enum StackCommand {
     /// Remove one or more stacks
     #[command(visible_aliases = ["remove", "down"])]
     Rm(rm::RmArgs),
+    /// Revert the last deployment of a stack
+    Rollback(rollback::RollbackArgs),
     /// List the services in the stack
     Services(services::ServicesArgs),
 }
@@ -50,6 +62,7 @@ impl StackCommand {
             Self::Ls(args) => ls::run(client, args).await,
             Self::Ps(args) => ps::run(client, args).await,
             Self::Rm(args) => rm::run(client, args).await,
+            Self::Rollback(args) => rollback::run(client, args).await,
             Self::Services(args) => services::run(client, args).await,
         }
     }
@@ -69,6 +82,20 @@ fn of_stack(name: &str) -> Filter {
 /// Returns true for the labels of an object that belongs to a stack.
 fn belongs(labels: &BTreeMap<String, String>, name: &str) -> bool {
     labels.get(NAMESPACE_LABEL).is_some_and(|stack| stack == name)
+}
+
+/// Returns a name for a secret or config that ends with a suffix. A name that would get too long is shortened, and
+/// kept unique by its hash.
+fn suffixed_name(name: &str, suffix: &str) -> String {
+    if name.len() + suffix.len() <= NAME_CHARS_MAX {
+        return format!("{name}{suffix}");
+    }
+    let end = format!("-{}{suffix}", short_hash(name));
+    name.chars().take(NAME_CHARS_MAX - end.len()).chain(end.chars()).collect()
+}
+
+fn short_hash(text: &str) -> String {
+    hex::encode(&Sha256::digest(text)[..4])
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::io::{self, IsTerminal, Write};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use shoal_protocol::TaskState;
 
-use super::Look;
+use super::Progress;
 
 /// Upper bound on the slots that are shown individually; with more, only the total is shown.
 const BARS_MAX: u64 = 20;
@@ -32,7 +32,7 @@ pub(super) enum Display {
     Row {
         prefix: String,
         bar: ProgressBar,
-        look: String,
+        progress: String,
     },
 }
 
@@ -48,11 +48,11 @@ impl Display {
     }
 
     /// Returns a display for each of several services.
-    pub(super) fn of_each(names: &[&str]) -> Vec<Self> {
+    pub(super) fn for_services(names: &[&str]) -> Vec<Self> {
         let all = MultiProgress::new();
         let width = names.iter().map(|name| name.len()).max().unwrap_or(0);
         let of = |name: &&str| match io::stderr().is_terminal() {
-            true => Self::Row { prefix: format!("{name:<width$}  "), bar: all.add(line()), look: String::new() },
+            true => Self::Row { prefix: format!("{name:<width$}  "), bar: all.add(line()), progress: String::new() },
             false => Self::lines(format!("{name}: ")),
         };
         names.iter().map(of).collect()
@@ -62,48 +62,52 @@ impl Display {
         Self::Lines { prefix, overall: Vec::new(), reasons: BTreeMap::new(), verify: String::new() }
     }
 
-    pub(super) fn show(&mut self, look: &Look) {
+    pub(super) fn show(&mut self, progress: &Progress) {
         match self {
             Self::Silent => {}
-            Self::Row { prefix, bar, look: shown } => {
-                let text = in_one_line(look);
+            Self::Row { prefix, bar, progress: shown } => {
+                let text = in_one_line(progress);
                 if *shown != text {
                     bar.set_message(format!("{prefix}{text}"));
                     *shown = text;
                 }
             }
             Self::Lines { prefix, overall, reasons, .. } => {
-                look.sums.iter().filter(|sum| !overall.contains(*sum)).for_each(|sum| say(&format!("{prefix}{sum}")));
-                overall.clone_from(&look.sums);
-                for (slot, (state, reason)) in &look.slots {
+                progress
+                    .summary
+                    .iter()
+                    .filter(|sum| !overall.contains(*sum))
+                    .for_each(|sum| print_line(&format!("{prefix}{sum}")));
+                overall.clone_from(&progress.summary);
+                for (slot, (state, reason)) in &progress.slots {
                     if !reason.is_empty() && reasons.insert(slot.clone(), reason.clone()).as_ref() != Some(reason) {
-                        say(&format!("{prefix}{}: {}: {reason}", position(slot, look), state.name()));
+                        print_line(&format!("{prefix}{}: {}: {reason}", position(slot, progress), state.name()));
                     }
                 }
             }
             Self::Bars { all, overall, slots, verify } => {
-                while overall.len() < look.sums.len() {
+                while overall.len() < progress.summary.len() {
                     overall.push(all.insert(overall.len(), line()));
                 }
-                overall.iter().zip(&look.sums).for_each(|(bar, sum)| bar.set_message(sum.clone()));
-                if look.total > BARS_MAX {
+                overall.iter().zip(&progress.summary).for_each(|(bar, sum)| bar.set_message(sum.clone()));
+                if progress.total > BARS_MAX {
                     return;
                 }
                 slots.retain(|slot, bar| {
-                    let wanted = look.slots.contains_key(slot);
+                    let wanted = progress.slots.contains_key(slot);
                     if !wanted {
                         all.remove(bar);
                     }
                     wanted
                 });
-                for (slot, (state, reason)) in &look.slots {
+                for (slot, (state, reason)) in &progress.slots {
                     let bar = slots.entry(slot.clone()).or_insert_with(|| all.insert_before(verify, line()));
                     let reason = if reason.is_empty() { String::new() } else { format!("  {reason}") };
-                    let position = position(slot, look);
+                    let position = position(slot, progress);
                     let name = state.name();
                     bar.set_message(format!(
                         "{position}: {name:<10} [{}]{}",
-                        arrow(*state),
+                        progress_bar(*state),
                         crate::table::printable(&reason)
                     ));
                 }
@@ -120,7 +124,7 @@ impl Display {
                 // The countdown would print a line each second. Only its first line and the result are printed.
                 let kind: String = text.chars().filter(|char| !char.is_ascii_digit()).collect();
                 if *verify != kind {
-                    say(&format!("{prefix}verify: {text}"));
+                    print_line(&format!("{prefix}verify: {text}"));
                     *verify = kind;
                 }
             }
@@ -144,10 +148,10 @@ impl Display {
     }
 }
 
-/// Sums a service up, with the first reason why a task does not run.
-fn in_one_line(look: &Look) -> String {
-    let reason = look.slots.values().map(|(_, reason)| reason).find(|reason| !reason.is_empty());
-    let sum = look.sums.first().map(|sum| sum.split_once(": ").map_or(&**sum, |(_, counts)| counts));
+/// Summarises a service, with the first reason why a task does not run.
+fn in_one_line(progress: &Progress) -> String {
+    let reason = progress.slots.values().map(|(_, reason)| reason).find(|reason| !reason.is_empty());
+    let sum = progress.summary.first().map(|sum| sum.split_once(": ").map_or(&**sum, |(_, counts)| counts));
     crate::table::printable(&sum.into_iter().chain(reason.map(String::as_str)).collect::<Vec<_>>().join("; "))
 }
 
@@ -156,17 +160,17 @@ fn line() -> ProgressBar {
     ProgressBar::new_spinner().with_style(style)
 }
 
-fn position(slot: &str, look: &Look) -> String {
-    if slot.len() < 10 { format!("{slot}/{}", look.total) } else { crate::output::short_id(slot).to_owned() }
+fn position(slot: &str, progress: &Progress) -> String {
+    if slot.len() < 10 { format!("{slot}/{}", progress.total) } else { crate::output::short_id(slot).to_owned() }
 }
 
 /// Returns the progress bar of a slot, which grows with each state up to running.
-fn arrow(state: TaskState) -> String {
+fn progress_bar(state: TaskState) -> String {
     let steps = 6 * TaskState::ALL.iter().filter(|before| **before < state.min(TaskState::Running)).count();
     format!("{:<43}", format!("{}>", "=".repeat(steps)))
 }
 
-fn say(text: &str) {
+fn print_line(text: &str) {
     // A failure to show the progress must not stop the command.
     let _ = writeln!(io::stderr().lock(), "{}", crate::table::printable(text));
 }

@@ -6,19 +6,19 @@ use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{Service, Task};
 use shoal_protocol::spec::ModeKind;
 
-use super::{Look, slot_key};
+use super::{Progress, slot_key};
 
-/// How far a job or another service is.
+/// Whether a job or another service has reached the state that is waited for.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Stand {
-    UnderWay,
+pub(crate) enum Verdict {
+    InProgress,
     Done,
     /// Some tasks failed and are not restarted, and all others have ended. Has the reason.
     Failed(String),
 }
 
 /// Returns the progress and state of a job. Tasks of earlier runs do not count.
-pub(super) fn measure(service: &Service, tasks: &[Task]) -> (Look, Stand) {
+pub(super) fn measure(service: &Service, tasks: &[Task]) -> (Progress, Verdict) {
     let run = service.job_status.as_ref().map_or(0, |status| status.job_iteration.index);
     let is_of_run = |task: &&Task| task.job_iteration.as_ref().is_some_and(|version| version.index == run);
     let mut by_slot: BTreeMap<String, &Task> = BTreeMap::new();
@@ -35,16 +35,16 @@ pub(super) fn measure(service: &Service, tasks: &[Task]) -> (Look, Stand) {
     let failures: Vec<&Task> = by_slot.values().copied().filter(|task| is_given_up(task)).collect();
     let (desired, completed) =
         service.service_status.as_ref().map_or((0, 0), |status| (status.desired_tasks, status.completed_tasks));
-    let (total, sums) = match service.spec.mode.kind() {
+    let (total, summary) = match service.spec.mode.kind() {
         ModeKind::ReplicatedJob { completions, concurrent } => {
             let width = completions.to_string().len();
             let active_width = concurrent.to_string().len();
             let at_once = completions.saturating_sub(completed).min(concurrent);
-            let sums = vec![
+            let summary = vec![
                 format!("job progress: {completed:>width$} out of {completions} complete"),
                 format!("active tasks: {active:>active_width$} out of {at_once:>active_width$} tasks"),
             ];
-            (completions, sums)
+            (completions, summary)
         }
         ModeKind::Replicated { .. } | ModeKind::Global | ModeKind::GlobalJob => {
             let total = desired + completed;
@@ -63,18 +63,23 @@ pub(super) fn measure(service: &Service, tasks: &[Task]) -> (Look, Stand) {
         let number = task.slot.map_or_else(|| task.node_id.clone(), |slot| (slot + 1).to_string());
         (number, (task.status.state, super::remark(task).to_owned()))
     };
-    let stand = match failures.first() {
-        _ if may_be_over && completed >= total => Stand::Done,
+    let verdict = match failures.first() {
+        _ if may_be_over && completed >= total => Verdict::Done,
         Some(failed) if completed + failures.len() as u64 >= total => {
             let count = failures.len();
             let why = &failed.status.err;
-            Stand::Failed(format!("{count} of {total} tasks failed and are not retried: {why}"))
+            Verdict::Failed(format!("{count} of {total} tasks failed and are not retried: {why}"))
         }
-        Some(_) | None => Stand::UnderWay,
+        Some(_) | None => Verdict::InProgress,
     };
-    let look =
-        Look { sums, total, running: active, given_up: None, slots: by_slot.into_values().map(describe).collect() };
-    (look, stand)
+    let progress = Progress {
+        summary,
+        total,
+        running: active,
+        final_error: None,
+        slots: by_slot.into_values().map(describe).collect(),
+    };
+    (progress, verdict)
 }
 
 /// Returns true if a task failed and is not restarted. A task that will be restarted keeps its desired state until its
@@ -113,29 +118,36 @@ mod tests {
             task(2, 1, "preparing"),
             task(0, 0, "running"),
         ];
-        let (seen, stand) = measure(&service(&mode, 2, 1), &tasks);
-        assert_eq!(stand, Stand::UnderWay);
-        assert_eq!(seen.sums, ["job progress:  1 out of 10 complete", "active tasks: 2 out of 2 tasks"]);
+        let (seen, verdict) = measure(&service(&mode, 2, 1), &tasks);
+        assert_eq!(verdict, Verdict::InProgress);
+        assert_eq!(seen.summary, ["job progress:  1 out of 10 complete", "active tasks: 2 out of 2 tasks"]);
         assert_eq!(seen.slots["2"].0, TaskState::Running, "people count from one");
         assert_eq!(seen.slots.len(), 3);
-        assert_eq!(measure(&service(&mode, 0, 10), &[]).1, Stand::Done);
+        assert_eq!(measure(&service(&mode, 0, 10), &[]).1, Verdict::Done);
         let global = json!({"GlobalJob": {}});
-        assert_eq!(measure(&service(&global, 0, 0), &[]).1, Stand::UnderWay, "nothing is known yet");
-        let (seen, stand) = measure(&service(&global, 1, 2), &[]);
-        assert_eq!((seen.sums, stand), (vec!["job progress: 2 out of 3 complete".to_owned()], Stand::UnderWay));
-        assert_eq!(measure(&service(&global, 0, 3), &[]).1, Stand::Done);
+        assert_eq!(measure(&service(&global, 0, 0), &[]).1, Verdict::InProgress, "nothing is known yet");
+        let (seen, verdict) = measure(&service(&global, 1, 2), &[]);
+        assert_eq!(
+            (seen.summary, verdict),
+            (vec!["job progress: 2 out of 3 complete".to_owned()], Verdict::InProgress)
+        );
+        assert_eq!(measure(&service(&global, 0, 3), &[]).1, Verdict::Done);
     }
 
     #[test]
     fn a_job_has_failed_when_what_is_not_done_is_not_tried_again() {
         let mode = json!({"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 2}});
         let given_up = |slot, state| Task { desired_state: TaskState::Shutdown, ..task(slot, 1, state) };
-        let stand = |completed, tasks: &[Task]| measure(&service(&mode, 0, completed), tasks).1;
-        assert_eq!(stand(0, &[task(0, 1, "failed")]), Stand::UnderWay, "it is tried again after a while");
-        assert_eq!(stand(0, &[given_up(0, "failed")]), Stand::UnderWay, "the other one has not begun");
-        assert_eq!(stand(0, &[given_up(0, "failed"), task(1, 1, "running")]), Stand::UnderWay);
-        assert_eq!(stand(1, &[given_up(0, "failed"), task(0, 1, "running")]), Stand::UnderWay, "it is tried again");
-        let over = stand(1, &[given_up(0, "failed"), given_up(1, "complete")]);
-        assert_eq!(over, Stand::Failed("1 of 2 tasks failed and are not retried: ".to_owned()));
+        let verdict = |completed, tasks: &[Task]| measure(&service(&mode, 0, completed), tasks).1;
+        assert_eq!(verdict(0, &[task(0, 1, "failed")]), Verdict::InProgress, "it is tried again after a while");
+        assert_eq!(verdict(0, &[given_up(0, "failed")]), Verdict::InProgress, "the other one has not begun");
+        assert_eq!(verdict(0, &[given_up(0, "failed"), task(1, 1, "running")]), Verdict::InProgress);
+        assert_eq!(
+            verdict(1, &[given_up(0, "failed"), task(0, 1, "running")]),
+            Verdict::InProgress,
+            "it is tried again"
+        );
+        let over = verdict(1, &[given_up(0, "failed"), given_up(1, "complete")]);
+        assert_eq!(over, Verdict::Failed("1 of 2 tasks failed and are not retried: ".to_owned()));
     }
 }

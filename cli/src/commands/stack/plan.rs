@@ -1,79 +1,121 @@
-//! What a deployment would change in a service, for `--dry-run`.
+//! The plan of a deployment or rollback: all that it will do, checked against a snapshot of the cluster. Pure.
+//!
+//! `--dry-run` prints the plan, and `apply` carries out the same one.
 
-use serde_json::{Value, json};
-use shoal_protocol::docker_api::Network;
+use shoal_compose::Dependency;
+use shoal_protocol::Kind;
+use shoal_protocol::docker_api::{File, FileBody};
+use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::spec::ServiceSpec;
 
-/// Replaces the names of networks by their identifiers, as the daemon does.
-pub(super) fn name_networks(spec: &mut ServiceSpec, known: &[Network]) {
-    for attachment in &mut spec.task_template.networks {
-        if let Some(network) = known.iter().find(|network| network.name == attachment.target) {
-            attachment.target.clone_from(&network.id);
-        }
-    }
-}
+use super::binds::local::EntryKind;
+use super::binds::{NewStorage, SOURCE_LABEL};
 
-/// Returns a line for each setting that would change; a single one for a new service, and none if everything stays.
-pub(super) fn service(new: &ServiceSpec, old: Option<&ServiceSpec>) -> Vec<String> {
-    let Some(old) = old else {
-        return vec![format!("create service {} from {}", new.name, new.task_template.container_spec.image)];
-    };
-    let new_shown = json!(new.as_shown());
-    let old_shown = json!(old.as_shown());
-    let mut changes = Vec::new();
-    compare("", &old_shown, &new_shown, &mut changes);
-    if changes.is_empty() && new.mode.is_job() {
-        changes.push("the job runs again, as with each deployment".to_owned());
-    }
-    let name = &new.name;
-    changes.into_iter().map(|change| format!("update service {name}: {change}")).collect()
-}
-
-/// Adds a line for each value that differs. Lists are compared as a whole.
-fn compare(path: &str, old: &Value, new: &Value, changes: &mut Vec<String>) {
-    match (old, new) {
-        (old, new) if old == new => {}
-        (Value::Object(old), Value::Object(new)) => {
-            let mut names: Vec<&String> = old.keys().chain(new.keys()).collect();
-            names.sort();
-            names.dedup();
-            for name in names {
-                let dot = if path.is_empty() { "" } else { "." };
-                let [old, new] = [old, new].map(|object| object.get(name).unwrap_or(&Value::Null));
-                compare(&format!("{path}{dot}{name}"), old, new, changes);
-            }
-        }
-        (old, new) => changes.push(format!("{path}: {old} -> {new}")),
-    }
-}
-
+mod checks;
+pub(super) mod deployment;
+mod diff;
+pub(super) mod rollback;
 #[cfg(test)]
-mod tests {
-    use shoal_protocol::json::read_value;
+mod tests;
+pub(super) mod versions;
 
-    use super::*;
+/// The steps of a deployment, in the order of the fields.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) stack: String,
+    /// What the user has to know before anything is changed.
+    pub(super) warnings: Vec<String>,
+    pub(super) record: RecordChange,
+    pub(super) networks: Vec<NetworkRequest>,
+    pub(super) new_files: Vec<(Kind, FileBody)>,
+    /// Existing secrets and configs with their new labels.
+    pub(super) relabelled_files: Vec<(Kind, File)>,
+    pub(super) storage: Vec<NewStorage>,
+    pub(super) services: Vec<ServiceStep>,
+    /// Services that are removed once all others have converged.
+    pub(super) pruned: Vec<Removal>,
+    /// Versions of secrets and configs that neither a service nor a rollback needs afterwards.
+    pub(super) unused_files: Vec<Removal>,
+}
 
-    #[test]
-    fn only_what_differs_is_shown() {
-        let spec = |image: &str, replicas: Value| -> ServiceSpec {
-            let template =
-                json!({"ContainerSpec": {"Image": image, "Env": ["A=1"]}, "Networks": [{"Target": "web_default"}]});
-            read_value(json!({"Name": "web", "TaskTemplate": template, "Mode": {"Replicated": {"Replicas": replicas}}}))
-                .unwrap()
-        };
-        let old = spec("a:1", json!(1));
-        assert_eq!(service(&spec("a:1", Value::Null), Some(&old)), Vec::<String>::new(), "one replica is the default");
-        let want = [
-            "update service web: Mode.Replicated.Replicas: 1 -> 3",
-            "update service web: TaskTemplate.ContainerSpec.Image: \"a:1\" -> \"a:2\"",
-        ];
-        assert_eq!(service(&spec("a:2", json!(3)), Some(&old)), want);
-        assert_eq!(service(&old, None), ["create service web from a:1"]);
-        let job: ServiceSpec = read_value(json!({"Name": "job", "Mode": {"GlobalJob": {}}})).unwrap();
-        assert_eq!(service(&job, Some(&job)), ["update service job: the job runs again, as with each deployment"]);
-        let mut named = old;
-        let network = Network { name: "web_default".to_owned(), id: "x1".to_owned(), ..Network::default() };
-        name_networks(&mut named, &[network]);
-        assert_eq!(named.task_template.networks[0].target, "x1");
+/// What happens to the stack's rollback record.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) enum RecordChange {
+    #[default]
+    Keep,
+    /// The record is replaced before the first change, by none if the new one is too large.
+    Replace(Option<FileBody>),
+    /// The record is removed after the last change.
+    Consume,
+}
+
+/// What happens to one service.
+#[derive(Debug, Default)]
+pub(super) struct ServiceStep {
+    /// Secrets and configs that do not exist yet have a placeholder as their ID.
+    pub(super) spec: ServiceSpec,
+    pub(super) action: Action,
+    /// The reasons for an update, for the user.
+    pub(super) changes: Vec<String>,
+    pub(super) after: Vec<Dependency>,
+    /// True if another service waits for this one to complete.
+    pub(super) is_one_shot: bool,
+    /// Pruned services that have to go first, as this one takes over their ports or data.
+    pub(super) replaces: Vec<Removal>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Action {
+    #[default]
+    Keep,
+    Create,
+    Update,
+    /// Return to the service's previous spec, by its rollback policy.
+    Rollback,
+}
+
+/// An object that is to be removed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Removal {
+    /// The word for its kind in messages and API paths.
+    pub(super) kind: &'static str,
+    pub(super) name: String,
+    pub(super) id: String,
+}
+
+impl Plan {
+    /// Returns a line for each change.
+    pub(super) fn describe(&self) -> Vec<String> {
+        let remove = |removal: &Removal| format!("remove {} {}", removal.kind, removal.name);
+        let mut lines: Vec<String> = self.networks.iter().map(|new| format!("create network {}", new.name)).collect();
+        lines.extend(self.new_files.iter().map(|(kind, body)| format!("create {}", describe_file(*kind, body))));
+        for (kind, file) in &self.relabelled_files {
+            lines.push(format!("update {} {}: Labels", kind.name(), file.spec.name));
+        }
+        lines.extend(self.storage.iter().map(|new| format!("create {}", describe_storage(new))));
+        for step in &self.services {
+            let name = &step.spec.name;
+            lines.extend(step.replaces.iter().map(|old| format!("{}, whose port or data {name} takes", remove(old))));
+            if step.action == Action::Create {
+                lines.push(format!("create service {name} from {}", step.spec.task_template.container_spec.image));
+            }
+            lines.extend(step.changes.iter().map(|change| format!("update service {name}: {change}")));
+        }
+        lines.extend(self.pruned.iter().chain(&self.unused_files).map(remove));
+        lines
     }
+}
+
+pub(super) fn describe_file(kind: Kind, body: &FileBody) -> String {
+    let origin = body.labels.get(SOURCE_LABEL).map(|source| format!(" from {source} (read-only)"));
+    format!("{} {}{}", kind.name(), body.name, origin.unwrap_or_default())
+}
+
+pub(super) fn describe_storage(new: &NewStorage) -> String {
+    let nodes: Vec<&str> = new.nodes.values().map(String::as_str).collect();
+    let nodes = if nodes.is_empty() { String::new() } else { format!(" on {}", nodes.join(", ")) };
+    let Some(volume) = &new.volume else { return format!("directory {}{nodes} (empty)", new.source) };
+    let empty = [EntryKind::Directory, EntryKind::Loaded(Vec::new())];
+    let content = if new.entries.iter().all(|entry| empty.contains(&entry.kind)) { "empty" } else { "copied once" };
+    format!("volume {volume}{nodes} for {} ({content})", new.source)
 }

@@ -1,19 +1,16 @@
 //! The command `shoal stack rm`.
 
-use std::time::Duration;
-
 use shoal_protocol::Kind;
 use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{File, Network, Service, Task};
 
+use super::plan::Removal;
 use super::{belongs, of_stack, stack_name};
 use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::filter::query;
 use crate::output::print;
-
-/// Time between two looks at the tasks that are left.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+use crate::progress::POLL_INTERVAL;
 
 /// Flags of `stack rm`.
 #[derive(Debug, clap::Args)]
@@ -46,29 +43,29 @@ async fn remove(client: &Client, stack: &str) -> Result<Option<bool>, CliError> 
     let services: Vec<Service> = client.get(&format!("/services?{filter}")).await?;
     let networks: Vec<Network> = client.get(&format!("/networks?{filter}")).await?;
     let services = services.into_iter().filter(|service| belongs(&service.spec.labels, stack));
-    let mut gone: Vec<(&str, String, String)> =
-        services.map(|service| ("service", service.spec.name, service.id)).collect();
-    for kind in [Kind::Secret, Kind::Config] {
-        let files: Vec<File> = client.get(&format!("/{}s?{filter}", kind.name())).await?;
+    let mut objects: Vec<Removal> =
+        services.map(|service| Removal { kind: "service", name: service.spec.name, id: service.id }).collect();
+    for kind in [Kind::Secret, Kind::Config].map(Kind::name) {
+        let files: Vec<File> = client.get(&format!("/{kind}s?{filter}")).await?;
         let files = files.into_iter().filter(|file| belongs(&file.spec.labels, stack));
-        gone.extend(files.map(|file| (kind.name(), file.spec.name, file.id)));
+        objects.extend(files.map(|file| Removal { kind, name: file.spec.name, id: file.id }));
     }
     let networks = networks.into_iter().filter(|network| belongs(&network.labels, stack));
-    gone.extend(networks.map(|network| ("network", network.name, network.id)));
-    if gone.is_empty() {
+    objects.extend(networks.map(|network| Removal { kind: "network", name: network.name, id: network.id }));
+    if objects.is_empty() {
         return Ok(None);
     }
     // The kinds keep their order, since a network is only free once its services are gone.
-    gone.sort_by_key(|(kind, name, _)| {
-        (["service", "secret", "config", "network"].iter().position(|known| known == kind), name.clone())
-    });
-    remove_all(client, &gone).await.map(Some)
+    for same_kind in objects.chunk_by_mut(|a, b| a.kind == b.kind) {
+        same_kind.sort_by(|a, b| a.name.cmp(&b.name));
+    }
+    remove_all(client, &objects).await.map(Some)
 }
 
-/// Removes objects by kind, name and identifier. Returns false if some are left.
-pub(super) async fn remove_all(client: &Client, gone: &[(&str, String, String)]) -> Result<bool, CliError> {
+/// Removes objects, and continues after a failure. Returns false if some are left.
+pub(super) async fn remove_all(client: &Client, objects: &[Removal]) -> Result<bool, CliError> {
     let mut all_gone = true;
-    for (kind, name, id) in gone {
+    for Removal { kind, name, id } in objects {
         print(&format!("Removing {kind} {name}\n"))?;
         match client.delete(&format!("/{kind}s/{}", escape(id))).await {
             Ok(()) => {}

@@ -1,58 +1,80 @@
-//! Waits for the services that another one depends on.
+//! The waits between two steps of a deployment: for a dependency, and for the end of a service that is replaced.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use shoal_compose::{Condition, Dependency};
+use shoal_compose::Condition;
 use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{Service, Task};
-use shoal_protocol::spec::ModeKind;
+use shoal_protocol::spec::{ModeKind, STOP_GRACE_NANOS_DEFAULT};
+use shoal_protocol::value::UpdateState;
 
-use crate::client::{Client, escape};
+use crate::client::Client;
 use crate::commands::tasks::slot_name;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
-use crate::progress::{self, Stand};
+use crate::progress::{self, Asked, Changed, Observations, POLL_INTERVAL, Verdict, Watchdog};
 
-/// Time between two looks at a service.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Upper bound on the time that a service waits for another one. Long, because images are pulled in that time.
+/// Upper bound on the wait for a dependency without `--timeout`. Long, because images are pulled in that time.
 const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Time that tasks get to stop beyond their grace period.
+const STOP_MARGIN: Duration = Duration::from_secs(30);
 
-/// Waits until another service is in the state that a service needs.
-pub(super) async fn wait(client: &Client, name: &str, dependency: &Dependency) -> Result<(), CliError> {
-    let other = &dependency.service;
+/// Waits until `other` meets the condition that the service `name` has. Returns the reason if it does not.
+pub(super) async fn for_dependency(
+    client: &Client,
+    name: &str,
+    other: &Changed,
+    condition: Condition,
+    watchdog: &Watchdog,
+) -> Result<Option<String>, CliError> {
     let since = Instant::now();
-    let mut is_told = false;
+    let mut observations = Observations::default();
+    let mut is_announced = false;
     loop {
-        let service: Service = client.get(&format!("/services/{}?status=true", escape(other))).await?;
-        let filters = [Filter::new("service", &service.id), Filter::new("_up-to-date", "true")];
-        let tasks: Vec<Task> = client.get(&format!("/tasks?{}", query(&filters))).await?;
-        let reason = match stand(dependency.condition, &service, &tasks) {
-            Stand::Done => return Ok(()),
-            Stand::Failed(reason) => reason,
-            Stand::UnderWay if since.elapsed() < DEPENDENCY_TIMEOUT => {
-                if !std::mem::replace(&mut is_told, true) {
-                    eprintln!("{name} waits for {other} to {}", word(dependency.condition));
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
-                continue;
+        let (service, tasks) = progress::read(client, other).await?;
+        let failure = match failed_update(other, &service).unwrap_or_else(|| verdict(condition, &service, &tasks)) {
+            Verdict::Done => return Ok(None),
+            Verdict::Failed(reason) => Some(reason),
+            Verdict::InProgress if !watchdog.has_timeout() && since.elapsed() >= DEPENDENCY_TIMEOUT => {
+                Some(format!("not within {} minutes; --timeout allows more", DEPENDENCY_TIMEOUT.as_secs() / 60))
             }
-            Stand::UnderWay => format!("not within {} minutes", DEPENDENCY_TIMEOUT.as_secs() / 60),
+            Verdict::InProgress => watchdog.check(&mut observations, &tasks, Instant::now()),
         };
-        let text = format!(
-            "{other} did not {}: {reason}; see shoal service ps --no-trunc {other}",
-            word(dependency.condition)
-        );
-        if dependency.is_required {
-            return Err(CliError::Failed(format!("{name} is not deployed, as {text}")));
+        if let Some(reason) = failure {
+            return Ok(Some(format!("{} did not {}: {reason}", other.name, verb(condition))));
         }
-        eprintln!("{name} goes on, though {}", crate::table::printable(&text));
-        return Ok(());
+        if !std::mem::replace(&mut is_announced, true) {
+            eprintln!("{name} waits for {} to {}", other.name, verb(condition));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn word(condition: Condition) -> &'static str {
+/// Waits until no task of a service runs.
+pub(super) async fn until_stopped(client: &Client, service: &Service, watchdog: &Watchdog) -> Result<(), CliError> {
+    let grace = service.spec.task_template.container_spec.stop_grace_period.unwrap_or(STOP_GRACE_NANOS_DEFAULT);
+    let path = format!("/tasks?{}", query(&[Filter::new("service", &service.id)]));
+    let runs = |task: &Task| matches!(task.status.state, TaskState::Starting | TaskState::Running);
+    let since = Instant::now();
+    while client.get::<Vec<Task>>(&path).await?.iter().any(runs) {
+        if since.elapsed() > Duration::from_nanos(grace) + STOP_MARGIN || watchdog.expired(Instant::now()).is_some() {
+            let name = &service.spec.name;
+            return Err(CliError::Failed(format!("failed to stop {name} in time; see 'shoal service ps {name}'")));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Returns a failure if the update of a dependency was paused or rolled back. Its old tasks may well be healthy.
+fn failed_update(changed: &Changed, service: &Service) -> Option<Verdict> {
+    let update = service.update_status.as_ref().filter(|_| changed.asked == Asked::Forward)?;
+    let has_failed = !matches!(update.state, UpdateState::Updating | UpdateState::Completed);
+    has_failed.then(|| Verdict::Failed(update.message.clone()))
+}
+
+fn verb(condition: Condition) -> &'static str {
     match condition {
         Condition::Started => "start",
         Condition::Healthy => "become healthy",
@@ -61,15 +83,15 @@ fn word(condition: Condition) -> &'static str {
 }
 
 /// Judges a service by the tasks of its present version. A task only counts as running once its health check succeeds.
-fn stand(condition: Condition, service: &Service, tasks: &[Task]) -> Stand {
+fn verdict(condition: Condition, service: &Service, tasks: &[Task]) -> Verdict {
     if condition == Condition::Completed && service.spec.mode.is_job() {
-        return progress::job(service, tasks);
+        return progress::job_verdict(service, tasks);
     }
-    let slots = |is_so: &dyn Fn(&Task) -> bool| {
-        let slots: BTreeSet<String> = tasks.iter().filter(|task| is_so(task)).map(slot_name).collect();
+    let slots = |counts: &dyn Fn(&Task) -> bool| {
+        let slots: BTreeSet<String> = tasks.iter().filter(|task| counts(task)).map(slot_name).collect();
         slots.len() as u64
     };
-    let is_over = |task: &Task| task.desired_state > TaskState::Running;
+    let is_retired = |task: &Task| task.desired_state > TaskState::Running;
     let has_failed = |task: &Task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
     let wanted = match service.spec.mode.kind() {
         ModeKind::Replicated { replicas } => replicas,
@@ -81,16 +103,23 @@ fn stand(condition: Condition, service: &Service, tasks: &[Task]) -> Stand {
     };
     let reached = match condition {
         Condition::Started => slots(&|task| (TaskState::Starting..=TaskState::Failed).contains(&task.status.state)),
-        Condition::Healthy => slots(&|task| !is_over(task) && task.status.state == TaskState::Running),
+        Condition::Healthy => slots(&|task| !is_retired(task) && task.status.state == TaskState::Running),
         Condition::Completed => slots(&|task| task.status.state == TaskState::Complete),
     };
     if reached >= wanted {
-        return Stand::Done;
+        return Verdict::Done;
     }
-    let given_up = tasks.iter().find(|task| is_over(task) && has_failed(task));
-    match given_up.filter(|_| tasks.iter().all(is_over)) {
-        Some(task) => Stand::Failed(task.status.err.clone()),
-        None => Stand::UnderWay,
+    let given_up = tasks.iter().find(|task| is_retired(task) && has_failed(task));
+    match given_up.filter(|_| tasks.iter().all(is_retired)) {
+        Some(task) => Verdict::Failed(task.status.err.clone()),
+        None if condition == Condition::Healthy
+            && service.completed_replicas().is_some()
+            && !tasks.is_empty()
+            && tasks.iter().all(is_retired) =>
+        {
+            Verdict::Failed("it has ended with status 0".to_owned())
+        }
+        None => Verdict::InProgress,
     }
 }
 
@@ -108,31 +137,31 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_as_far_as_its_tasks() {
+    fn a_condition_is_judged_by_the_tasks_of_each_slot() {
         use Condition::{Completed, Healthy, Started};
         let replicated = json!({"Replicated": {"Replicas": 2}});
         let job = json!({"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 2}});
         // Each task has its slot, its desired state and its state.
         for (condition, mode, tasks, want) in [
-            (Started, &replicated, "", Stand::UnderWay),
-            (Started, &replicated, "1 running starting", Stand::UnderWay),
-            (Started, &replicated, "1 running starting, 2 shutdown complete", Stand::Done),
-            (Healthy, &replicated, "1 running running, 2 running starting", Stand::UnderWay),
-            (Healthy, &replicated, "1 running running, 1 running running", Stand::UnderWay),
-            (Healthy, &replicated, "1 running running, 2 running running", Stand::Done),
-            (Healthy, &replicated, "1 shutdown failed, 1 ready ready", Stand::UnderWay),
-            (Completed, &replicated, "1 shutdown complete, 2 running running", Stand::UnderWay),
-            (Completed, &replicated, "1 shutdown complete, 2 shutdown complete", Stand::Done),
-            (Completed, &replicated, "1 shutdown complete, 2 shutdown failed", Stand::Failed("exit 1".to_owned())),
+            (Started, &replicated, "", Verdict::InProgress),
+            (Started, &replicated, "1 running starting", Verdict::InProgress),
+            (Started, &replicated, "1 running starting, 2 shutdown complete", Verdict::Done),
+            (Healthy, &replicated, "1 running running, 2 running starting", Verdict::InProgress),
+            (Healthy, &replicated, "1 running running, 1 running running", Verdict::InProgress),
+            (Healthy, &replicated, "1 running running, 2 running running", Verdict::Done),
+            (Healthy, &replicated, "1 shutdown failed, 1 ready ready", Verdict::InProgress),
+            (Completed, &replicated, "1 shutdown complete, 2 running running", Verdict::InProgress),
+            (Completed, &replicated, "1 shutdown complete, 2 shutdown complete", Verdict::Done),
+            (Completed, &replicated, "1 shutdown complete, 2 shutdown failed", Verdict::Failed("exit 1".to_owned())),
             // These tasks are of an earlier run.
-            (Completed, &job, "1 shutdown complete, 2 shutdown complete", Stand::UnderWay),
+            (Completed, &job, "1 shutdown complete, 2 shutdown complete", Verdict::InProgress),
         ] {
             let all: Value = tasks.split(", ").filter(|text| !text.is_empty()).map(task).collect();
             let all: Vec<Task> = read_value(all).unwrap();
             let status = json!({"DesiredTasks": 2, "CompletedTasks": 0});
             let run = json!({"JobIteration": {"Index": 1}});
             let service = json!({"Spec": {"Mode": mode}, "ServiceStatus": status, "JobStatus": run});
-            assert_eq!(stand(condition, &read_value(service).unwrap(), &all), want, "{condition:?}: {tasks}");
+            assert_eq!(verdict(condition, &read_value(service).unwrap(), &all), want, "{condition:?}: {tasks}");
         }
     }
 }

@@ -1,0 +1,281 @@
+//! Carries out a plan, or prints it for `--dry-run`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::time::Duration;
+
+use serde_json::Value;
+use shoal_protocol::Kind;
+use shoal_protocol::docker_api::{Created, File, FileBody, NetworkCreated, Service, Updated};
+use shoal_protocol::units::Nanos;
+
+use super::binds::{NewStorage, local};
+use super::cluster::Cluster;
+use super::plan::{self, Action, Plan, RecordChange, Removal, ServiceStep, versions};
+use super::{failure, history, rm, wait};
+use crate::client::{Client, escape};
+use crate::commands::service::warn;
+use crate::error::CliError;
+use crate::output::print;
+use crate::progress::{self, Asked, Changed, Watchdog};
+use crate::registry::{self, RegistryArgs};
+use crate::table::printable;
+
+/// Flags of the commands that carry out a plan.
+#[derive(Debug, clap::Args)]
+pub(super) struct ApplyArgs {
+    /// Exit immediately instead of waiting for the stack services to converge
+    #[arg(short, long, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
+    detach: bool,
+    /// Show what would change, and change nothing
+    #[arg(long)]
+    pub(super) dry_run: bool,
+    /// Suppress progress output
+    #[arg(short, long)]
+    pub(super) quiet: bool,
+    /// Fail if the services have not converged in this time (e.g. 90s or 5m; 0 for no limit)
+    #[arg(long, value_parser = duration, default_value = "0", value_name = "DURATION")]
+    timeout: Duration,
+    /// Send registry authentication details to Swarm agents
+    #[arg(long)]
+    pub(super) with_registry_auth: bool,
+}
+
+/// Parses a duration. A number alone means seconds, as for Compose's timeouts.
+fn duration(text: &str) -> Result<Duration, String> {
+    match text.parse::<u32>() {
+        Ok(seconds) => Ok(Duration::from_secs(seconds.into())),
+        Err(_) => text.parse().map(|Nanos(nanos)| Duration::from_nanos(nanos)),
+    }
+}
+
+/// A plan with the snapshot that it was made from.
+pub(super) struct Executor<'a> {
+    pub(super) client: &'a Client,
+    pub(super) args: &'a ApplyArgs,
+    pub(super) plan: &'a Plan,
+    pub(super) cluster: &'a Cluster,
+}
+
+/// The IDs of the secrets and configs that were just created.
+type NewIds<'a> = BTreeMap<(Kind, &'a str), String>;
+
+impl Executor<'_> {
+    /// Carries out the plan. After a failure or an interruption, the changes so far stay and nothing is pruned.
+    pub(super) async fn run(&self) -> Result<(), CliError> {
+        warn(&self.plan.warnings);
+        let lines = self.plan.describe();
+        if lines.is_empty() {
+            say("nothing to change")?;
+        }
+        if self.args.dry_run {
+            return lines.iter().try_for_each(|line| say(line));
+        }
+        if let RecordChange::Replace(record) = &self.plan.record {
+            if let Some(record) = record {
+                self.create_file(Kind::Config, record).await?;
+            }
+            self.remove_records().await?;
+        }
+        let ids = self.create_objects().await?;
+        let writes = self.plan.services.iter().filter(|step| step.action != Action::Keep).count();
+        let watchdog = Watchdog::new(Some(self.args.timeout).filter(|timeout| !timeout.is_zero()), writes);
+        let services = self.write_services(&ids, &watchdog).await?;
+        if !self.args.detach {
+            let outcome = progress::wait_for_stack(self.client, &services, &watchdog, self.args.quiet).await;
+            if !outcome.failures.is_empty() {
+                return Err(self.report(&outcome.failures).await);
+            }
+            if outcome.is_interrupted {
+                let stack = &self.plan.stack;
+                eprintln!("Operation continuing in background.\nUse `shoal stack ps {stack}` to check progress.");
+                self.warn_of_unpruned();
+                return Ok(());
+            }
+        }
+        self.clean_up().await
+    }
+
+    async fn create_objects(&self) -> Result<NewIds<'_>, CliError> {
+        for network in &self.plan.networks {
+            say(&format!("Creating network {}", network.name))?;
+            let created: Result<NetworkCreated, _> = self.client.post("/networks/create", network).await;
+            let warning = created.map_err(failed("create network", &network.name))?.warning;
+            warn(Some(warning).filter(|warning| !warning.is_empty()).as_slice());
+        }
+        let mut ids = NewIds::new();
+        for (kind, body) in &self.plan.new_files {
+            say(&format!("Creating {}", plan::describe_file(*kind, body)))?;
+            ids.insert((*kind, &body.name), self.create_file(*kind, body).await?);
+        }
+        for (kind, file) in &self.plan.relabelled_files {
+            say(&format!("Updating {} {}", kind.name(), file.spec.name))?;
+            self.update_file(*kind, file).await?;
+        }
+        for storage in &self.plan.storage {
+            say(&format!("Creating {}", plan::describe_storage(storage)))?;
+            self.fill_volume(storage).await?;
+        }
+        Ok(ids)
+    }
+
+    async fn create_file(&self, kind: Kind, body: &FileBody) -> Result<String, CliError> {
+        let created: Result<Created, _> = self.client.post(&format!("/{}s/create", kind.name()), body).await;
+        Ok(created.map_err(failed(&format!("create {}", kind.name()), &body.name))?.id)
+    }
+
+    async fn update_file(&self, kind: Kind, file: &File) -> Result<(), CliError> {
+        let path = format!("/{}s/{}/update?version={}", kind.name(), escape(&file.id), file.version.index);
+        let updated: Result<Value, _> = self.client.post(&path, &file.spec).await;
+        updated.map(drop).map_err(failed(&format!("update {}", kind.name()), &file.spec.name))
+    }
+
+    async fn fill_volume(&self, storage: &NewStorage) -> Result<(), CliError> {
+        let Some(volume) = &storage.volume else { return Ok(()) };
+        for node in storage.nodes.keys() {
+            let archive = local::archive(&storage.entries).map_err(failed("read", &storage.source))?;
+            let path = format!("/shoal/volumes/{}/archive?node={}", escape(volume), escape(node));
+            let sent = self.client.upload(hyper::Method::POST, &path, tokio::fs::File::from_std(archive)).await;
+            sent.map_err(failed("create volume", volume))?;
+        }
+        Ok(())
+    }
+
+    /// Writes each service once its dependencies are ready. Returns the services that are still to be waited for.
+    async fn write_services(&self, ids: &NewIds<'_>, watchdog: &Watchdog) -> Result<Vec<Changed>, CliError> {
+        let mut written: BTreeMap<&str, Changed> = BTreeMap::new();
+        for step in &self.plan.services {
+            let name = &step.spec.name;
+            for dependency in &step.after {
+                let Some(other) = written.get(&*dependency.service) else { continue };
+                let failure = wait::for_dependency(self.client, name, other, dependency.condition, watchdog).await?;
+                let Some(reason) = failure else { continue };
+                if dependency.is_required {
+                    let state = if step.action == Action::Create { "is not deployed" } else { "is left as it was" };
+                    return Err(self.report(&[(other, format!("{name} {state}, as {reason}"))]).await);
+                }
+                warn(&[format!("{name} goes on, though {reason}")]);
+            }
+            for replaced in &step.replaces {
+                self.stop(&self.cluster.services[&replaced.name], watchdog).await?;
+                self.remove(std::slice::from_ref(replaced)).await?;
+            }
+            written.insert(name, self.write_service(step, ids).await?);
+        }
+        let lasting = self.plan.services.iter().filter(|step| !step.is_one_shot);
+        Ok(lasting.filter_map(|step| written.remove(&*step.spec.name)).collect())
+    }
+
+    async fn write_service(&self, step: &ServiceStep, ids: &NewIds<'_>) -> Result<Changed, CliError> {
+        let mut spec = step.spec.clone();
+        for (kind, name, id) in versions::references(&mut spec) {
+            if let Some(new) = ids.get(&(kind, name)) {
+                id.clone_from(new);
+            }
+        }
+        let name = spec.name.clone();
+        let flags = RegistryArgs { with_registry_auth: self.args.with_registry_auth, ..RegistryArgs::default() };
+        let auth = registry::header(&spec.task_template.container_spec.image, flags).await?;
+        let Some(running) = self.cluster.services.get(&name) else {
+            say(&format!("Creating service {name}"))?;
+            let created: Result<Created, _> = self.client.post_as(auth.as_deref(), "/services/create", &spec).await;
+            let created = created.map_err(failed("create service", &name))?;
+            warn(&created.warnings);
+            return Ok(Changed { id: created.id, name, asked: Asked::Forward });
+        };
+        let id = running.id.clone();
+        if step.action != Action::Keep {
+            say(&format!("Updating service {name} (id: {id})"))?;
+        }
+        if !self.args.quiet {
+            warn(&step.changes.iter().map(|change| format!("  {change}")).collect::<Vec<_>>());
+        }
+        // The daemon does not reveal a stored login, so an unchanged service gets it too.
+        if step.action != Action::Keep || auth.is_some() {
+            let path = format!(
+                "/services/{}/update?version={}&resolveImage={}{}",
+                escape(&id),
+                running.version.index,
+                self.cluster.new_images.contains(&name),
+                if step.action == Action::Rollback { "&rollback=previous" } else { "" }
+            );
+            let spec = if step.action == Action::Keep { &running.spec } else { &spec };
+            let updated: Result<Updated, _> = self.client.post_as(auth.as_deref(), &path, spec).await;
+            warn(&updated.map_err(failed("update service", &name))?.warnings.unwrap_or_default());
+        }
+        // Only an update fails by being rolled back. An unchanged service may still show an earlier rollback.
+        Ok(Changed { id, name, asked: if step.action == Action::Update { Asked::Forward } else { Asked::Back } })
+    }
+
+    /// Stops the tasks of a service. Once it is removed, the daemon no longer shows whether they still run.
+    async fn stop(&self, service: &Service, watchdog: &Watchdog) -> Result<(), CliError> {
+        let mut spec = service.spec.clone();
+        match &mut spec.mode.replicated {
+            Some(mode) => mode.replicas = Some(0),
+            None => spec.task_template.placement.constraints = vec!["node.id==none".to_owned()],
+        }
+        let path = format!("/services/{}/update?version={}", escape(&service.id), service.version.index);
+        self.client.post::<_, Updated>(&path, &spec).await.map_err(failed("stop service", &spec.name))?;
+        wait::until_stopped(self.client, service, watchdog).await
+    }
+
+    /// Prints what helps with services that failed, and returns the error with their reasons.
+    async fn report(&self, failures: &[(&Changed, String)]) -> CliError {
+        for (service, _) in failures {
+            warn(&failure::explain(self.client, service, self.cluster).await);
+        }
+        self.warn_of_unpruned();
+        if matches!(self.plan.record, RecordChange::Replace(Some(_))) {
+            warn(&[format!("To undo this deployment, run: shoal stack rollback {}", self.plan.stack)]);
+        }
+        CliError::Failed(failures.iter().map(|(_, reason)| &**reason).collect::<Vec<_>>().join("\n"))
+    }
+
+    fn warn_of_unpruned(&self) {
+        warn(
+            &self.plan.pruned.iter().map(|service| format!("{} is not removed yet", service.name)).collect::<Vec<_>>(),
+        );
+    }
+
+    async fn clean_up(&self) -> Result<(), CliError> {
+        self.remove(&self.plan.pruned).await?;
+        if self.plan.record == RecordChange::Consume {
+            return self.remove_records().await;
+        }
+        let now = Cluster::read(self.client, &self.plan.stack).await?;
+        if let Some(mut record) = history::stored(&now, &self.plan.stack).pop().cloned()
+            && record.spec.labels.remove(history::UNFINISHED_LABEL).is_some()
+        {
+            self.update_file(Kind::Config, &record).await?;
+        }
+        // The daemon decides which spec a service can roll back to, and does not protect the files of that spec.
+        let specs = now.services.values().flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
+        let used: BTreeSet<&str> =
+            specs.flat_map(|spec| spec.task_template.container_spec.files()).map(|file| file.id).collect();
+        let unused = self.plan.unused_files.iter().filter(|file| !used.contains(&*file.id));
+        self.remove(&unused.cloned().collect::<Vec<_>>()).await
+    }
+
+    async fn remove(&self, removals: &[Removal]) -> Result<(), CliError> {
+        if rm::remove_all(self.client, removals).await? {
+            return Ok(());
+        }
+        Err(CliError::Failed(format!("failed to remove some resources from stack: {}", self.plan.stack)))
+    }
+
+    async fn remove_records(&self) -> Result<(), CliError> {
+        for record in history::stored(self.cluster, &self.plan.stack) {
+            let removed = self.client.delete(&format!("/configs/{}", escape(&record.id))).await;
+            removed.map_err(failed("remove config", &record.spec.name))?;
+        }
+        Ok(())
+    }
+}
+
+fn say(line: &str) -> Result<(), CliError> {
+    print(&format!("{}\n", printable(line)))
+}
+
+fn failed<E: Display>(verb: &str, name: &str) -> impl FnOnce(E) -> CliError {
+    move |error| CliError::Failed(format!("failed to {verb} {name}: {error}"))
+}

@@ -1,0 +1,268 @@
+//! Translates the bind mounts of a Compose file, which assume one machine, into what a cluster has.
+//!
+//! Settings become secrets, since any file may hold a password or a key. Data become volumes, or directories on one
+//! node. Paths that the nodes have stay bind mounts. Only [`read_sources`] and [`local`] do I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use shoal_compose::{NAMESPACE_LABEL, Stack};
+use shoal_protocol::docker_api::FileBody;
+use shoal_protocol::object::{TEMPLATE_DRIVER, Templating};
+use shoal_protocol::spec::mount::{MountKind, TmpfsOptions, VolumeOptions, clean_path};
+use shoal_protocol::spec::{FileTarget, Mount, SecretReference, ServiceSpec, node_loss, volume_sharing};
+
+use super::cluster::Cluster;
+
+pub(super) mod local;
+mod placement;
+mod source;
+mod storage;
+#[cfg(test)]
+mod tests;
+
+use local::{Entry, EntryKind, join};
+use source::{Source, Sources, nested, object_name};
+pub(super) use storage::SOURCE_LABEL;
+use storage::{Storage, Volume, creates_source, running_mount};
+
+/// Directories of the operating system. A file that mounts one means the node's, so the client's is never sent.
+const SYSTEM_DIRECTORIES: [&str; 5] = ["/boot", "/etc", "/lib", "/usr", "/var"];
+/// A secret cannot be empty, so an empty file is sent as a template that expands to nothing.
+const EMPTY_TEMPLATE: &[u8] = br#"{{""}}"#;
+
+/// What the translated mounts need beside specs and secrets.
+#[derive(Debug, Default)]
+pub(super) struct Translation {
+    pub(super) created: Vec<NewStorage>,
+    pub(super) warnings: Vec<String>,
+}
+
+/// A volume or host directory that does not exist yet.
+#[derive(Debug, Default)]
+pub(super) struct NewStorage {
+    /// The path that it stands for.
+    pub(super) source: String,
+    /// `None` for a host directory.
+    pub(super) volume: Option<String>,
+    /// Host names of its nodes by ID; empty if the scheduler chooses.
+    pub(super) nodes: BTreeMap<String, String>,
+    /// The first content of a volume. Without any, the first task creates the storage.
+    pub(super) entries: Vec<Entry>,
+}
+
+/// Collects the sources of a stack's bind mounts, with what this machine has there.
+pub(super) fn read_sources(stack: &Stack) -> Sources {
+    let mut sources = source::sources(stack);
+    let paths: Vec<String> = sources.keys().cloned().collect();
+    let excluded = paths.iter().map(String::as_str).collect();
+    for source in sources.values_mut() {
+        let path = Path::new(&source.path);
+        let is_system = SYSTEM_DIRECTORIES.iter().any(|directory| path.starts_with(directory));
+        if source.is_in_project() || path.is_file() || path.is_dir() && !is_system {
+            source.local = local::scan(&source.path, &excluded).map_err(|error| error.to_string());
+        }
+    }
+    sources
+}
+
+/// Returns the paths that the nodes have to be asked for: the sources, and those that are mounted in their place now.
+pub(super) fn host_paths(stack: &Stack, sources: &Sources, cluster: &Cluster) -> Vec<String> {
+    let running = storage::predecessors(stack, sources, cluster).into_values().flatten();
+    let running = running.filter(|mount| mount.kind == MountKind::Bind).map(|mount| clean_path(&mount.source));
+    running.chain(sources.keys().cloned()).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// Rewrites the bind mounts of a stack, and adds the secrets that they need.
+pub(super) fn translate(stack: &mut Stack, sources: &Sources, cluster: &Cluster) -> Result<Translation, String> {
+    let (chosen, warnings) = storage::choose(stack, sources, cluster)?;
+    let mut rewriter = Rewriter { stack: &stack.name, sources, chosen: &chosen, cluster, secrets: BTreeMap::new() };
+    for service in &mut stack.services {
+        rewriter.rewrite(&mut service.spec);
+    }
+    stack.secrets.extend(rewriter.secrets.into_values());
+
+    let mut created: BTreeMap<&str, NewStorage> = BTreeMap::new();
+    for (path, source) in sources {
+        match &chosen[path] {
+            Storage::NewDirectory => {
+                created.insert(path, NewStorage { source: path.clone(), ..NewStorage::default() });
+            }
+            Storage::Volume(volume) if volume.is_new => {
+                let new = NewStorage {
+                    source: source.key.clone(),
+                    volume: Some(volume.name.clone()),
+                    nodes: BTreeMap::new(),
+                    entries: first_content(source, volume, sources),
+                };
+                created.insert(&volume.name, new);
+            }
+            Storage::Host(_) | Storage::Secrets | Storage::Volume(_) => {}
+        }
+    }
+    let needs_node = created.iter().filter(|(_, new)| new.volume.is_none() || !new.entries.is_empty());
+    let placed = placement::place(stack, &needs_node.map(|(name, _)| *name).collect(), cluster)?;
+    for (name, new) in &mut created {
+        let nodes = placed.get(*name).into_iter().flatten();
+        new.nodes = nodes.map(|node| (node.id.clone(), node.description.hostname.clone())).collect();
+    }
+    Ok(Translation { created: created.into_values().collect(), warnings })
+}
+
+/// Returns what a new volume begins with. That includes the mount points of nested sources, which a task cannot create
+/// in a volume that it only reads.
+fn first_content(source: &Source, volume: &Volume, sources: &Sources) -> Vec<Entry> {
+    let mut entries = source.entries().to_vec();
+    for entry in &mut entries {
+        entry.name = join(&volume.subpath, &entry.name);
+        if volume.has_overlay && entry.kind != EntryKind::Directory {
+            entry.kind = EntryKind::Loaded(Vec::new());
+        }
+    }
+    entries.extend(nested(sources, &source.path).map(|(name, inner)| {
+        let kind = if inner.is_file() { EntryKind::Loaded(Vec::new()) } else { EntryKind::Directory };
+        Entry { name: name.to_owned(), kind, mode: 0o755, ..Entry::default() }
+    }));
+    entries
+}
+
+struct Rewriter<'a> {
+    stack: &'a str,
+    sources: &'a Sources,
+    chosen: &'a BTreeMap<String, Storage>,
+    cluster: &'a Cluster,
+    /// The secrets for mounted files, by name.
+    secrets: BTreeMap<String, FileBody>,
+}
+
+impl Rewriter<'_> {
+    fn rewrite(&mut self, spec: &mut ServiceSpec) {
+        let container = &mut spec.task_template.container_spec;
+        let mounts = std::mem::take(&mut container.mounts);
+        let targets = mounts.iter().map(|mount| clean_path(&mount.target));
+        let targets: BTreeSet<String> = targets.chain(container.files().filter_map(|file| file.path())).collect();
+        for mount in mounts {
+            let source = self.sources.get(&clean_path(&mount.source)).filter(|_| mount.kind == MountKind::Bind);
+            let Some(source) = source else {
+                spec.task_template.container_spec.mounts.push(mount);
+                continue;
+            };
+            // The service's other mounts hide the parts of this one that lie below them.
+            let own = clean_path(&mount.target);
+            let inner: Vec<&String> = targets.iter().filter(|other| other.starts_with(&format!("{own}/"))).collect();
+            let is_visible = |path: &str| !inner.iter().any(|other| Path::new(path).starts_with(other));
+            self.add(spec, source, mount.clone(), &is_visible);
+            if matches!(self.chosen[&source.path], Storage::Secrets | Storage::Volume(_)) {
+                for (name, source) in nested(self.sources, &source.path) {
+                    let mount = Mount { source: source.path.clone(), target: join(&own, name), ..mount.clone() };
+                    if is_visible(&mount.target) {
+                        self.add(spec, source, mount, &is_visible);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Adds what takes the place of one bind mount.
+    fn add(&mut self, spec: &mut ServiceSpec, source: &Source, mut mount: Mount, is_visible: &dyn Fn(&str) -> bool) {
+        let mounts = &mut spec.task_template.container_spec.mounts;
+        match &self.chosen[&source.path] {
+            Storage::Host(path) => {
+                if *path != source.path {
+                    mount.source.clone_from(path);
+                }
+                let running = running_mount(self.cluster, &spec.name, &mount.target);
+                if running.is_some_and(|running| running.source == mount.source && creates_source(running)) {
+                    mount.bind_options.get_or_insert_default().create_mountpoint = true;
+                }
+                mounts.push(mount);
+            }
+            Storage::NewDirectory => {
+                mount.bind_options.get_or_insert_default().create_mountpoint = true;
+                mounts.push(mount);
+            }
+            Storage::Secrets => {
+                // A bind mount hides the image's files, and may have directories that no secret's path implies.
+                let parents: BTreeSet<&str> =
+                    source.entries().iter().flat_map(|entry| source::parents(&entry.name)).collect();
+                let directories = source.entries().iter().skip(1).filter(|entry| entry.kind == EntryKind::Directory);
+                let empty = directories.map(|entry| &*entry.name).filter(|name| !parents.contains(name));
+                let targets = (!source.is_file()).then_some("").into_iter().chain(empty);
+                let targets = targets.map(|name| join(&mount.target, name));
+                mounts.extend(targets.filter(|target| is_visible(target)).map(empty_directory));
+                self.add_secrets(spec, source, &mount.target, is_visible);
+            }
+            Storage::Volume(volume) => {
+                let options = VolumeOptions {
+                    no_copy: true,
+                    labels: self.labels(source),
+                    subpath: volume.subpath.clone(),
+                    ..VolumeOptions::default()
+                };
+                mounts.push(Mount {
+                    kind: MountKind::Volume,
+                    source: volume.name.clone(),
+                    bind_options: None,
+                    volume_options: Some(options),
+                    ..mount.clone()
+                });
+                stay_with_volumes(spec);
+                if volume.has_overlay {
+                    self.add_secrets(spec, source, &mount.target, is_visible);
+                }
+            }
+        }
+    }
+
+    fn add_secrets(
+        &mut self,
+        spec: &mut ServiceSpec,
+        source: &Source,
+        target: &str,
+        is_visible: &dyn Fn(&str) -> bool,
+    ) {
+        for entry in source.entries() {
+            let path = clean_path(&join(target, &entry.name));
+            let (EntryKind::Loaded(data), true) = (&entry.kind, is_visible(&path)) else { continue };
+            let name = object_name(self.stack, &join(&source.key, &entry.name));
+            let labels = self.labels(source);
+            self.secrets.entry(name.clone()).or_insert_with(|| FileBody {
+                name: name.clone(),
+                labels,
+                templating: data
+                    .is_empty()
+                    .then(|| Templating { name: TEMPLATE_DRIVER.to_owned(), ..Default::default() }),
+                data: Some(STANDARD.encode(if data.is_empty() { EMPTY_TEMPLATE } else { data })),
+                ..FileBody::default()
+            });
+            // The owner of a file that all may read does not matter, and would differ from client to client.
+            let owner = |id: u32| if entry.mode & 0o004 == 0 { id } else { 0 }.to_string();
+            let file =
+                FileTarget { name: path, uid: owner(entry.uid), gid: owner(entry.gid), mode: Some(entry.mode & 0o555) };
+            let reference = SecretReference { file: Some(file), secret_id: String::new(), secret_name: name };
+            spec.task_template.container_spec.secrets.push(reference);
+        }
+    }
+
+    fn labels(&self, source: &Source) -> BTreeMap<String, String> {
+        [(NAMESPACE_LABEL.to_owned(), self.stack.to_owned()), (SOURCE_LABEL.to_owned(), source.key.clone())].into()
+    }
+}
+
+fn empty_directory(target: String) -> Mount {
+    let tmpfs_options = Some(TmpfsOptions { mode: 0o755, ..TmpfsOptions::default() });
+    Mount { kind: MountKind::Tmpfs, target, read_only: true, tmpfs_options, ..Mount::default() }
+}
+
+/// Has all replicas see the same files, and never start without them, unless the file says otherwise.
+fn stay_with_volumes(spec: &mut ServiceSpec) {
+    let Some(tasks) = spec.tasks_at_once() else { return };
+    if tasks > 1 {
+        spec.labels.entry(volume_sharing::VOLUMES.to_owned()).or_insert_with(|| volume_sharing::SHARED.to_owned());
+    }
+    if !node_loss::is_chosen(&spec.labels) {
+        spec.labels.insert(node_loss::ON_NODE_LOSS.to_owned(), node_loss::WAIT.to_owned());
+    }
+}

@@ -1,0 +1,195 @@
+//! Reads the sources of bind mounts on the client's machine, and packs them as tar archives.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, Read, Seek};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use shoal_protocol::object::DATA_BYTES_LIMIT;
+use shoal_protocol::units::bytes_size;
+
+/// Upper bounds on a source that is sent as secrets, which every manager keeps in memory.
+pub(super) const SETTINGS_FILES_MAX: usize = 100;
+pub(super) const SETTINGS_BYTES_MAX: u64 = 2 << 20;
+/// Upper bounds on a source that is copied into a volume. A larger one is refused.
+const ENTRIES_MAX: usize = 10_000;
+const BYTES_MAX: u64 = 256 << 20;
+/// Entries that only version control and file managers need.
+const IGNORED: [&str; 5] = [".git", ".gitignore", ".gitkeep", ".keep", ".DS_Store"];
+
+/// A file, directory or symbolic link of a source.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Entry {
+    /// Path within the source; empty for the source itself.
+    pub(crate) name: String,
+    pub(crate) kind: EntryKind,
+    /// Permission bits.
+    pub(crate) mode: u32,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    /// Time of the last write in seconds since 1970.
+    pub(crate) modified: u64,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum EntryKind {
+    #[default]
+    Directory,
+    /// A file with its content.
+    Loaded(Vec<u8>),
+    /// A file of a source that is too large for secrets, with its path and its size in bytes.
+    OnDisk(PathBuf, u64),
+    /// A symbolic link that does not lead to a file of the source, with its target.
+    Link(PathBuf),
+}
+
+/// Lists a source, parents first and without the paths in `excluded`. The list is empty if the source is missing.
+pub(super) fn scan(source: &str, excluded: &BTreeSet<&str>) -> io::Result<Vec<Entry>> {
+    let root = match fs::canonicalize(source) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        root => root?,
+    };
+    let too_large = || io::Error::other(format!("it has more than {ENTRIES_MAX} files or {}", bytes_size(BYTES_MAX)));
+    let mut entries = Vec::new();
+    let mut pending = vec![String::new()];
+    while let Some(name) = pending.pop() {
+        let Some(entry) = inspect(&root, name)? else { continue };
+        if entry.kind == EntryKind::Directory {
+            for child in fs::read_dir(root.join(&entry.name))? {
+                let child = child?.file_name().into_string();
+                let child = child.map_err(|name| io::Error::other(format!("the name {name:?} is not UTF-8")))?;
+                let name = join(&entry.name, &child);
+                if !IGNORED.contains(&&*child) && !excluded.contains(&*join(source, &name)) {
+                    pending.push(name);
+                }
+                if entries.len() + pending.len() > ENTRIES_MAX {
+                    return Err(too_large());
+                }
+            }
+        }
+        entries.push(entry);
+    }
+    if entries.is_empty() {
+        return Err(io::Error::other("it is neither a file nor a directory"));
+    }
+    entries.sort_by(|a, b| a.name.cmp(&b.name));
+    let size = |entry: &Entry| if let EntryKind::OnDisk(_, bytes) = entry.kind { Some(bytes) } else { None };
+    let sizes: Vec<u64> = entries.iter().filter_map(size).collect();
+    let total = sizes.iter().fold(0, |sum: u64, bytes| sum.saturating_add(*bytes));
+    if total > BYTES_MAX {
+        return Err(too_large());
+    }
+    let is_small = sizes.len() <= SETTINGS_FILES_MAX && total <= SETTINGS_BYTES_MAX;
+    for entry in &mut entries {
+        let EntryKind::OnDisk(path, bytes) = &entry.kind else { continue };
+        // Large files are opened too, so that an unreadable one is found before anything is changed.
+        let file = fs::File::open(path)?;
+        if is_small && *bytes < DATA_BYTES_LIMIT as u64 {
+            let mut data = Vec::new();
+            file.take(DATA_BYTES_LIMIT as u64).read_to_end(&mut data)?;
+            entry.kind = EntryKind::Loaded(data);
+        }
+    }
+    Ok(entries)
+}
+
+/// Describes one entry; `None` for a socket, pipe or device. A link is only followed to a file of the source itself,
+/// so nothing is sent that a bind mount would not show.
+fn inspect(root: &Path, name: String) -> io::Result<Option<Entry>> {
+    let path = if name.is_empty() { root.to_owned() } else { root.join(&name) };
+    let path = fs::canonicalize(&path).ok().filter(|real| real.starts_with(root) && real.is_file()).unwrap_or(path);
+    let metadata = fs::symlink_metadata(&path)?;
+    let kind = match metadata.file_type() {
+        kind if kind.is_dir() => EntryKind::Directory,
+        kind if kind.is_file() => EntryKind::OnDisk(path, metadata.len()),
+        kind if kind.is_symlink() => EntryKind::Link(fs::read_link(path)?),
+        _ => return Ok(None),
+    };
+    let modified = metadata.mtime().try_into().unwrap_or(0);
+    Ok(Some(Entry { name, kind, mode: metadata.mode() & 0o777, uid: metadata.uid(), gid: metadata.gid(), modified }))
+}
+
+/// Joins two paths, either of which may be empty.
+pub(super) fn join(directory: &str, name: &str) -> String {
+    if directory.is_empty() || name.is_empty() {
+        return format!("{directory}{name}");
+    }
+    format!("{}/{name}", directory.trim_end_matches('/'))
+}
+
+/// Writes entries as a tar archive to an unnamed temporary file, and returns it for reading.
+pub(crate) fn archive(entries: &[Entry]) -> io::Result<fs::File> {
+    let mut builder = tar::Builder::new(tempfile::tempfile()?);
+    for entry in entries {
+        let name = if entry.name.is_empty() { "." } else { &entry.name };
+        let mut header = tar::Header::new_gnu();
+        header.set_mode(entry.mode);
+        header.set_uid(entry.uid.into());
+        header.set_gid(entry.gid.into());
+        header.set_mtime(entry.modified);
+        header.set_size(0);
+        match &entry.kind {
+            EntryKind::Directory => {
+                header.set_entry_type(tar::EntryType::Directory);
+                builder.append_data(&mut header, name, io::empty())?;
+            }
+            EntryKind::Loaded(data) => {
+                header.set_size(data.len() as u64);
+                builder.append_data(&mut header, name, &data[..])?;
+            }
+            EntryKind::OnDisk(path, bytes) => {
+                header.set_size(*bytes);
+                builder.append_data(&mut header, name, fs::File::open(path)?.take(*bytes))?;
+                if fs::metadata(path)?.len() != *bytes {
+                    return Err(io::Error::other(format!("{name} is being written; stop the program that uses it")));
+                }
+            }
+            EntryKind::Link(target) => {
+                header.set_entry_type(tar::EntryType::Symlink);
+                builder.append_link(&mut header, name, target)?;
+            }
+        }
+    }
+    let mut file = builder.into_inner()?;
+    file.rewind()?;
+    Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn a_scan_reads_nothing_outside_of_its_source() {
+        let dir = tempfile::tempdir().unwrap();
+        let source = dir.path().join("conf");
+        fs::create_dir_all(source.join("nested")).unwrap();
+        for name in ["conf/a", "conf/.gitkeep", "conf/nested/b", "private"] {
+            fs::write(dir.path().join(name), name).unwrap();
+        }
+        symlink("a", source.join("inside")).unwrap();
+        symlink("../private", source.join("outside")).unwrap();
+        let source = source.to_str().unwrap();
+        let entries = scan(source, &[&*join(source, "nested")].into()).unwrap();
+        let found: Vec<_> = entries.iter().map(|entry| (&*entry.name, entry.kind.clone())).collect();
+        let file = EntryKind::Loaded(b"conf/a".to_vec());
+        let link = EntryKind::Link("../private".into());
+        assert_eq!(found, [("", EntryKind::Directory), ("a", file.clone()), ("inside", file), ("outside", link)]);
+        assert_eq!(tar::Archive::new(archive(&entries).unwrap()).entries().unwrap().count(), 4);
+        assert_eq!(scan(&join(source, "missing"), &BTreeSet::new()).unwrap(), []);
+    }
+
+    #[test]
+    fn a_large_file_stays_on_disk_and_a_huge_one_is_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let scan_with = |bytes| {
+            file.as_file().set_len(bytes).unwrap();
+            scan(file.path().to_str().unwrap(), &BTreeSet::new())
+        };
+        assert!(matches!(scan_with(DATA_BYTES_LIMIT as u64).unwrap()[0].kind, EntryKind::OnDisk(..)));
+        assert!(scan_with(BYTES_MAX + 1).is_err());
+    }
+}

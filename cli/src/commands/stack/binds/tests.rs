@@ -1,0 +1,150 @@
+//! Tests of the translation of bind mounts.
+
+use super::source::object_name;
+use crate::commands::stack::testing::Fixture;
+
+/// Returns a file with the services `a`, `b` and so on, each with these mounts.
+fn file(mounts: &[&str]) -> String {
+    let services = ('a'..).zip(mounts).map(|(name, mounts)| format!("  {name}: {{image: i, volumes: [{mounts}]}}\n"));
+    format!("services:\n{}volumes: {{named: }}\n", services.collect::<String>())
+}
+
+/// Summarises the mounts, secrets and constraints of a deployed service.
+fn summary(fixture: &Fixture, service: &str) -> String {
+    let template = &fixture.cluster.services[service].spec.task_template;
+    let mounts = template.container_spec.mounts.iter().map(|mount| format!("{} {}", mount.kind.name(), mount.target));
+    let files = template.container_spec.files().map(|file| format!("{} {}", file.kind.name(), file.path().unwrap()));
+    mounts.chain(files).chain(template.placement.constraints.clone()).collect::<Vec<_>>().join(", ")
+}
+
+#[test]
+fn a_mount_becomes_what_its_source_needs() {
+    // The mount, a file of the client, and the nodes that have the source.
+    for (mount, local, nodes, want) in [
+        ("./site.key:/key", "site.key", "", "secret /key"),
+        ("./x:/x:ro", "x/sub/a", "", "tmpfs /x, secret /x/sub/a"),
+        ("./x:/etc/x", "x/a", "", "tmpfs /etc/x, secret /etc/x/a"),
+        ("./x:/etc/x", "x/a.db", "", "volume /etc/x"),
+        ("./config:/config", "config/a", "", "volume /config, secret /config/a"),
+        ("./x:/x", "other", "", "volume /x"),
+        ("./x:/etc/x", "x/.gitkeep", "", "volume /etc/x"),
+        ("./data:/x", "data/a", "", "volume /x"),
+        ("./a.sqlite:/a", "a.sqlite", "", "volume /a"),
+        ("./x:/x:ro, named:/x/sub", "x/sub/a", "", "tmpfs /x, volume /x/sub"),
+        ("./x:/x:ro", "x/a", "n1 n2", "bind /x"),
+        ("./x:/x:ro", "x/a", "n2", "tmpfs /x, secret /x/a"),
+        ("./data:/x", "data/a", "n2", "bind /x, node.id==n2"),
+        ("/nowhere/x:/x", "other", "n1 n2", "bind /x"),
+        ("/nowhere/x:/x", "other", "", "bind /x, node.id==n1"),
+        ("/var/run/docker.sock:/x", "other", "", "bind /x"),
+    ] {
+        let mut fixture = Fixture::new();
+        fixture.write(local, "text");
+        let source = fixture.path(mount.split(':').next().unwrap().trim_start_matches("./"));
+        fixture.host_paths = nodes.split_whitespace().map(|node| (node.to_owned(), source.clone())).collect();
+        fixture.deploy(&file(&[mount]));
+        assert_eq!(summary(&fixture, "s_a"), want, "{mount} with {local} on [{nodes}]");
+        assert_eq!(fixture.deploy(&file(&[mount])), [""; 0], "{mount} with {local}, again");
+    }
+}
+
+#[test]
+fn the_names_by_which_data_are_found_never_change() {
+    assert_eq!(object_name("shop", "./data/db"), "shop_data-db-436d180f");
+    assert_ne!(object_name("shop", "./data-db"), object_name("shop", "./data/db"));
+}
+
+#[test]
+fn another_client_finds_the_same_data() {
+    for is_on_node in [false, true] {
+        for local in ["other", "pg/PG_VERSION", "pg/notes"] {
+            for up in [vec!["n1", "n2"], vec!["n1"]] {
+                let mut fixture = Fixture::new();
+                fixture.host_paths.extend(is_on_node.then(|| ("n2".to_owned(), fixture.path("pg"))));
+                fixture.deploy(&file(&["./pg:/pg"]));
+                fixture.project = tempfile::tempdir().unwrap();
+                fixture.write(local, "of a developer");
+                fixture.up = up;
+                assert_eq!(fixture.deploy(&file(&["./pg:/pg"])), [""; 0], "{is_on_node}, {local}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_directory_on_a_node_is_found_after_its_service_or_target_was_renamed() {
+    for (mounts, service) in [(&["./pg:/new"][..], "s_a"), (&["", "./pg:/pg"], "s_b")] {
+        let mut fixture = Fixture::new();
+        let path = fixture.path("pg");
+        fixture.host_paths.push(("n2".to_owned(), path.clone()));
+        fixture.deploy(&file(&["./pg:/pg"]));
+        fixture.project = tempfile::tempdir().unwrap();
+        fixture.deploy(&file(mounts));
+        assert_eq!(fixture.cluster.services[service].spec.task_template.container_spec.mounts[0].source, path);
+    }
+}
+
+#[test]
+fn a_bind_mount_of_an_older_version_stays_if_a_node_has_its_source() {
+    for (nodes, want) in [(&["n2"][..], "bind /x"), (&[], "volume /x")] {
+        let mut fixture = Fixture::new();
+        let up = std::mem::take(&mut fixture.up);
+        fixture.deploy(&file(&["./x:/x"]));
+        fixture.up = up;
+        fixture.host_paths = nodes.iter().map(|node| (node.to_string(), fixture.path("x"))).collect();
+        fixture.deploy(&file(&["./x:/x"]));
+        assert_eq!(summary(&fixture, "s_a"), want);
+    }
+}
+
+#[test]
+fn services_that_share_storage_are_pinned_to_the_node_that_has_some() {
+    let mut fixture = Fixture::new();
+    fixture.cluster.volumes.insert("s_named".to_owned(), ["n2".to_owned()].into());
+    fixture.deploy(&file(&["/nowhere/x/y:/y", "/nowhere/x:/x:ro, named:/n", "named:/n", ""]));
+    let pinned = ["s_a", "s_b", "s_c", "s_d"].map(|service| summary(&fixture, service).ends_with("node.id==n2"));
+    assert_eq!(pinned, [true, true, true, false]);
+}
+
+#[test]
+fn nested_directories_show_the_same_files_whichever_came_first() {
+    let mut fixture = Fixture::new();
+    fixture.deploy(&file(&["./data/db:/db"]));
+    fixture.deploy(&file(&["./data/db:/db", "./data:/all"]));
+    assert_eq!(summary(&fixture, "s_b"), "volume /all, volume /all/db");
+    fixture.deploy(&file(&["./data/logs:/logs"]));
+    let mount = &fixture.cluster.services["s_a"].spec.task_template.container_spec.mounts[0];
+    assert_eq!(mount.source, object_name("s", "./data"));
+    assert_eq!(mount.volume_options.as_ref().unwrap().subpath, "logs");
+}
+
+#[test]
+fn a_directory_is_not_created_while_its_data_may_be_elsewhere() {
+    let file = file(&["/nowhere/x:/x"]);
+    let mut fixture = Fixture::new();
+    fixture.up = vec!["n2"];
+    assert!(fixture.plan(&file).unwrap_err().contains("node n1 may have its data"));
+    fixture.up.push("n1");
+    fixture.deploy(&file);
+    let moved = file.replace("image: i", "image: i, deploy: {placement: {constraints: [node.hostname==n2]}}");
+    assert!(fixture.plan(&moved).unwrap_err().contains("it is on node n1"));
+    fixture.up.pop();
+    assert_eq!(fixture.deploy(&file), [""; 0]);
+    fixture.cluster.nodes.remove(0);
+    assert!(fixture.plan(&file).unwrap_err().contains("restore the directory"));
+    fixture.host_paths.push(("n2".to_owned(), "/nowhere/x".to_owned()));
+    fixture.deploy(&file);
+    assert_eq!(summary(&fixture, "s_a"), "bind /x, node.id==n2");
+}
+
+#[test]
+fn files_that_cannot_be_sent_are_refused_and_data_left_behind_are_named() {
+    let mut fixture = Fixture::new();
+    fixture.write("large/a", &"x".repeat(1 << 20));
+    assert!(fixture.plan(&file(&["./large:/x:ro"])).unwrap_err().contains("shoal volume restore s_large-"));
+    fixture.write("key", "text");
+    fixture.deploy(&file(&["./key:/key, ./old:/x"]));
+    assert!(fixture.plan(&file(&["./new:/x"])).unwrap().warnings[0].contains("takes the place of s_old-"));
+    fixture.project = tempfile::tempdir().unwrap();
+    assert!(fixture.plan(&file(&["./key:/key"])).unwrap_err().contains("does not exist"));
+}

@@ -1,0 +1,164 @@
+//! A snapshot of the cluster's state, from which a deployment is planned. Reading it changes nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+use shoal_protocol::docker_api::{
+    File, FileBody, KnownError, Network, Node, NodePaths, NodeVolumes, PathStatus, Service, Task, Upgrade,
+};
+use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::{Kind, Level};
+
+use super::{belongs, of_stack};
+use crate::client::{Client, escape};
+use crate::error::CliError;
+use crate::filter::{Filter, query};
+
+/// Upper bound on the names in the filter of one request. More names take more requests.
+const NAMES_PER_REQUEST_MAX: usize = 64;
+
+/// The parts of the cluster's state that a plan depends on.
+#[derive(Debug, Default)]
+pub(super) struct Cluster {
+    /// The services of all stacks by name, with the images that their tags were resolved to.
+    pub(super) services: BTreeMap<String, Service>,
+    /// The tasks of the stack by service ID.
+    pub(super) tasks: BTreeMap<String, Vec<Task>>,
+    /// The networks that span the cluster, by name.
+    pub(super) networks: BTreeMap<String, Network>,
+    /// All secrets, and the configs that the stack owns or names, by kind and name.
+    pub(super) files: BTreeMap<(Kind, String), File>,
+    pub(super) nodes: Vec<Node>,
+    /// `None` if the daemon does not report it.
+    pub(super) level: Option<Level>,
+    /// The IDs of the nodes that have each volume.
+    pub(super) volumes: BTreeMap<String, BTreeSet<String>>,
+    /// The sources of bind mounts by node ID. A node that did not answer has no entry.
+    pub(super) paths: BTreeMap<String, BTreeMap<String, PathStatus>>,
+    /// The IDs of the secrets and configs that already have the data which is about to be deployed.
+    pub(super) unchanged_files: BTreeSet<String>,
+    /// The names of the services whose tag now leads to another image.
+    pub(super) new_images: BTreeSet<String>,
+}
+
+impl Cluster {
+    /// Reads services, networks, nodes and secrets, and the tasks and configs of a stack.
+    pub(super) async fn read(client: &Client, stack: &str) -> Result<Self, CliError> {
+        let own = query(&[of_stack(stack)]);
+        let services: Vec<Service> = client.get("/services?resolvedImages=true").await?;
+        let mut networks: Vec<Network> = client.get("/networks").await?;
+        networks.retain(|network| network.scope == "swarm");
+        let upgrade: Upgrade = or_default_if_unsupported(client.get("/shoal/upgrade").await)?;
+        let mut cluster = Self {
+            services: services.into_iter().map(|service| (service.spec.name.clone(), service)).collect(),
+            networks: networks.into_iter().map(|network| (network.name.clone(), network)).collect(),
+            nodes: client.get("/nodes").await?,
+            level: Level::from_version(&upgrade.level),
+            ..Self::default()
+        };
+        for task in client.get::<Vec<Task>>(&format!("/tasks?{own}")).await? {
+            cluster.tasks.entry(task.service_id.clone()).or_default().push(task);
+        }
+        cluster.read_files(client, Kind::Secret, "").await?;
+        cluster.read_files(client, Kind::Config, &own).await?;
+        Ok(cluster)
+    }
+
+    /// Adds the configs whose names begin with one of these. A list of all configs would include all their data.
+    pub(super) async fn read_configs(&mut self, client: &Client, names: BTreeSet<&str>) -> Result<(), CliError> {
+        let filters: Vec<Filter> = names.iter().map(|name| Filter::new("name", name)).collect();
+        for filters in filters.chunks(NAMES_PER_REQUEST_MAX) {
+            self.read_files(client, Kind::Config, &query(filters)).await?;
+        }
+        Ok(())
+    }
+
+    async fn read_files(&mut self, client: &Client, kind: Kind, query: &str) -> Result<(), CliError> {
+        let files: Vec<File> = client.get(&format!("/{}s?{query}", kind.name())).await?;
+        self.files.extend(files.into_iter().map(|file| ((kind, file.spec.name.clone()), file)));
+        Ok(())
+    }
+
+    /// Asks the nodes which volumes they have, and which of these paths.
+    pub(super) async fn read_storage(&mut self, client: &Client, paths: &[String]) -> Result<(), CliError> {
+        if paths.is_empty() {
+            return Ok(());
+        }
+        for node in or_default_if_unsupported::<Vec<NodeVolumes>>(client.get("/shoal/volumes").await)? {
+            for volume in node.volumes {
+                self.volumes.entry(volume.name).or_default().insert(node.id.clone());
+            }
+        }
+        for paths in paths.chunks(NodePaths::PATHS_MAX) {
+            let response = client.get(&format!("/shoal/paths?paths={}", escape(&json!(paths).to_string()))).await;
+            for node in or_default_if_unsupported::<Vec<NodePaths>>(response)? {
+                self.paths.entry(node.id).or_default().extend(node.paths);
+            }
+        }
+        self.paths.retain(|_, answered| answered.len() == paths.len());
+        Ok(())
+    }
+
+    /// Returns the services of a stack.
+    pub(super) fn services_of<'a>(&'a self, stack: &str) -> impl Iterator<Item = &'a Service> {
+        self.services.values().filter(move |service| belongs(&service.spec.labels, stack))
+    }
+
+    /// Returns the spec that a service has now.
+    pub(super) fn spec(&self, name: &str) -> Option<&ServiceSpec> {
+        self.services.get(name).map(|service| &service.spec)
+    }
+
+    pub(super) fn file(&self, kind: Kind, name: &str) -> Option<&File> {
+        self.files.get(&(kind, name.to_owned()))
+    }
+
+    /// Finds a network by its name or ID.
+    pub(super) fn network(&self, name: &str) -> Option<&Network> {
+        self.networks.get(name).or_else(|| self.networks.values().find(|network| network.id == name))
+    }
+
+    /// Returns whether a node has a path; `None` if the node did not answer.
+    pub(super) fn has_path(&self, node: &Node, path: &str) -> Option<bool> {
+        Some(self.paths.get(&node.id)?.get(path)?.missing_components == 0)
+    }
+
+    /// Returns the nodes that are known to have a path.
+    pub(super) fn nodes_with(&self, path: &str) -> Vec<&Node> {
+        self.nodes.iter().filter(|node| self.has_path(node, path) == Some(true)).collect()
+    }
+
+    /// Returns the nodes that satisfy the constraints of a service, whether they are up or not.
+    pub(super) fn eligible_nodes(&self, spec: &ServiceSpec) -> Vec<&Node> {
+        let constraints = spec.task_template.placement.constraints.iter();
+        let constraints: Vec<_> = constraints.filter_map(|text| text.parse().ok()).collect();
+        self.nodes.iter().filter(|node| constraints.iter().all(|constraint| node.satisfies(constraint))).collect()
+    }
+}
+
+/// Returns true if a stored secret or config has the data of `wanted`.
+///
+/// The daemon never returns a secret, and a digest in its name or labels would let readers guess a password. But the
+/// daemon compares the data of an update before it checks the version, so an update of version 0 tells whether they
+/// are equal and never succeeds.
+pub(super) async fn has_data(client: &Client, stored: &File, wanted: &FileBody) -> Result<bool, CliError> {
+    if stored.spec.data.is_some() {
+        return Ok(stored.spec.data == wanted.data);
+    }
+    let body = FileBody { data: wanted.data.clone(), ..stored.spec.clone() };
+    let path = format!("/secrets/{}/update?version=0", escape(&stored.id));
+    let Err(error) = client.post::<_, Value>(&path, &body).await else { return Ok(true) };
+    match KnownError::parse(&error.to_string()) {
+        Some(KnownError::OutOfSequence) => Ok(true),
+        Some(KnownError::ImmutableData) => Ok(false),
+        Some(_) | None => Err(CliError::Failed(format!("failed to compare secret {}: {error}", body.name))),
+    }
+}
+
+/// Treats a route that an older daemon lacks as one with an empty response.
+fn or_default_if_unsupported<T: Default>(response: Result<T, CliError>) -> Result<T, CliError> {
+    match response {
+        Err(CliError::Daemon { status: 404 | 501, .. }) => Ok(T::default()),
+        response => response,
+    }
+}

@@ -1,0 +1,90 @@
+//! Explains a service that failed to deploy: the last output of its task, and which version still runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use http_body_util::{BodyExt, Limited};
+use shoal_protocol::TaskState;
+use shoal_protocol::docker_api::{Service, Task, frame};
+use shoal_protocol::value::UpdateState;
+use tokio::time::timeout;
+
+use super::cluster::Cluster;
+use crate::client::{Client, escape};
+use crate::commands::tasks::{image_name, slot_name};
+use crate::filter::{Filter, query};
+use crate::progress::{self, Changed};
+
+/// Number of lines that are shown of a task's output.
+const LOG_LINES: usize = 15;
+/// Limits for fetching those lines. Beyond them the output is left out.
+const LOG_BYTES_MAX: usize = 1 << 20;
+const LOG_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns lines for the user. Leaves out what cannot be fetched, as the failure itself matters more.
+pub(super) async fn explain(client: &Client, changed: &Changed, before: &Cluster) -> Vec<String> {
+    let name = &changed.name;
+    let path = format!("/tasks?{}", query(&[Filter::new("service", &changed.id)]));
+    let (Ok((service, current)), Ok(all)) =
+        (progress::read(client, changed).await, client.get::<Vec<Task>>(&path).await)
+    else {
+        return Vec::new();
+    };
+    let earlier: BTreeSet<&String> = before.tasks.get(&changed.id).into_iter().flatten().map(|task| &task.id).collect();
+    let started = all.iter().filter(|task| (TaskState::Starting..=TaskState::Failed).contains(&task.status.state));
+    let started = started.filter(|task| !earlier.contains(&task.id) || current.iter().any(|own| own.id == task.id));
+    let culprit = started.max_by_key(|task| {
+        (task.status.state == TaskState::Failed, task.status.state != TaskState::Running, &task.created_at)
+    });
+    let mut lines = Vec::new();
+    if let Some(task) = culprit
+        && let Ok(Some(output)) = timeout(LOG_TIMEOUT, last_output(client, task)).await
+    {
+        lines.push(format!("Last output of {name}.{} on {}:", slot_name(task), task.node_name()));
+        lines.extend(output.lines().map(|line| format!("  | {line}")));
+    }
+    lines.extend(running_versions(&service, &current, &all));
+    lines
+}
+
+async fn last_output(client: &Client, task: &Task) -> Option<String> {
+    let path = format!("/tasks/{}/logs?stdout=1&stderr=1&tail={LOG_LINES}", escape(&task.id));
+    let body = Limited::new(client.stream(&path).await.ok()?, LOG_BYTES_MAX).collect().await.ok()?.to_bytes();
+    let mut rest = &body[..];
+    let mut output = Vec::new();
+    while let Ok(Some((_, payload))) = frame::decode(rest) {
+        output.extend_from_slice(payload);
+        rest = &rest[frame::HEADER_BYTES + payload.len()..];
+    }
+    // The output of a terminal has no frames.
+    output.extend_from_slice(rest);
+    (!output.is_empty()).then(|| String::from_utf8_lossy(&output).into_owned())
+}
+
+/// Returns a line for each version that has tasks which run or are about to. `current` are those of the present spec.
+fn running_versions(service: &Service, current: &[Task], all: &[Task]) -> Vec<String> {
+    let name = &service.spec.name;
+    let is_rolled_back = service.update_status.as_ref().is_some_and(|update| {
+        matches!(
+            update.state,
+            UpdateState::RollbackStarted | UpdateState::RollbackPaused | UpdateState::RollbackCompleted
+        )
+    });
+    let mut running: BTreeMap<(bool, String), usize> = BTreeMap::new();
+    for task in all.iter().filter(|task| task.desired_state.max(task.status.state) <= TaskState::Running) {
+        let is_new = current.iter().any(|own| own.id == task.id) != is_rolled_back;
+        let image = image_name(&task.spec.container_spec.image, false);
+        *running.entry((is_new, image)).or_default() += usize::from(task.status.state == TaskState::Running);
+    }
+    let describe = |((is_new, image), count): ((bool, String), usize)| {
+        let tasks = if count == 1 { "1 task".to_owned() } else { format!("{count} tasks") };
+        match (is_new, count) {
+            (true, 0) => None,
+            (true, _) => Some(format!("{name}: the new version ({image}) runs with {tasks}")),
+            (false, 0) => Some(format!("{name}: the previous version ({image}) is starting again")),
+            (false, _) => Some(format!("{name}: the previous version ({image}) still answers with {tasks}")),
+        }
+    };
+    let lines: Vec<String> = running.into_iter().filter_map(describe).collect();
+    if lines.is_empty() { vec![format!("{name}: no task is running")] } else { lines }
+}

@@ -1,0 +1,91 @@
+//! The rollback record of a stack: the specs that its services had before the last deployment. Pure.
+//!
+//! A service's own previous spec is not enough. It does not say which deployment changed the service, any later update
+//! replaces it, and it is gone with a pruned service. The record is a config of the stack, so each client finds it, and
+//! `stack rm` removes it.
+
+use std::collections::BTreeSet;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+use shoal_compose::NAMESPACE_LABEL;
+use shoal_protocol::Kind;
+use shoal_protocol::docker_api::{File, FileBody};
+use shoal_protocol::object::check_data;
+use shoal_protocol::spec::ServiceSpec;
+
+use super::belongs;
+use super::cluster::Cluster;
+
+/// The label of a record, with its sequence number.
+const RECORD_LABEL: &str = "shoal.stack.rollback";
+/// The label of a record whose deployment has not succeeded yet.
+pub(super) const UNFINISHED_LABEL: &str = "shoal.stack.unfinished";
+
+/// The services that a deployment changed, in the order of the changes.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Record {
+    pub(super) services: Vec<Previous>,
+}
+
+/// A service as it was before a deployment.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Previous {
+    pub(super) name: String,
+    /// `None` if the deployment created the service.
+    pub(super) spec: Option<ServiceSpec>,
+    /// True for a job or migration, which would run again if it got its old spec.
+    pub(super) runs_once: bool,
+}
+
+/// Returns the records of a stack, oldest first. Only the last one counts.
+pub(super) fn stored<'a>(cluster: &'a Cluster, stack: &str) -> Vec<&'a File> {
+    let own = cluster.files.values().filter(|file| belongs(&file.spec.labels, stack));
+    let mut records: Vec<&File> = own.filter(|file| number(file).is_some()).collect();
+    records.sort_by_key(|file| number(file));
+    records
+}
+
+fn number(file: &File) -> Option<u64> {
+    file.spec.labels.get(RECORD_LABEL)?.parse().ok()
+}
+
+impl Record {
+    /// Returns the last record of a stack; `None` if it has no readable one.
+    pub(super) fn last(cluster: &Cluster, stack: &str) -> Option<Self> {
+        let data = STANDARD.decode(stored(cluster, stack).last()?.spec.data.as_ref()?).ok()?;
+        crate::client::decode(&data).ok()
+    }
+
+    /// Returns the record for a deployment. After one that failed, a rollback has to go back beyond both.
+    pub(super) fn next(cluster: &Cluster, stack: &str, changed: Vec<Previous>) -> Self {
+        let has_failed =
+            stored(cluster, stack).last().is_some_and(|file| file.spec.labels.contains_key(UNFINISHED_LABEL));
+        let mut record = Self::last(cluster, stack).filter(|_| has_failed).unwrap_or_default();
+        let recorded: BTreeSet<String> = record.services.iter().map(|service| service.name.clone()).collect();
+        record.services.extend(changed.into_iter().filter(|service| !recorded.contains(&service.name)));
+        record
+    }
+
+    /// Returns the config that stores the record; `None` if it is too large for one. Two deployments at the same time
+    /// choose the same name, so the second one fails before it changes anything.
+    pub(super) fn to_config(&self, cluster: &Cluster, stack: &str) -> Option<FileBody> {
+        let data = serde_json::to_vec(self).expect("specs consist of JSON's types");
+        check_data(Kind::Config, data.len()).ok()?;
+        let number = stored(cluster, stack).last().and_then(|file| number(file)).unwrap_or(0).saturating_add(1);
+        let labels = [(NAMESPACE_LABEL, stack), (RECORD_LABEL, &number.to_string()), (UNFINISHED_LABEL, "true")];
+        Some(FileBody {
+            name: super::suffixed_name(stack, &format!(".rollback.{number}")),
+            labels: labels.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+            data: Some(STANDARD.encode(data)),
+            ..FileBody::default()
+        })
+    }
+
+    pub(super) fn specs(&self) -> impl Iterator<Item = &ServiceSpec> {
+        self.services.iter().filter_map(|service| service.spec.as_ref())
+    }
+}

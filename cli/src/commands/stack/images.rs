@@ -1,0 +1,57 @@
+//! Pins the images of a stack by digest, and finds the services whose tag leads to a new image.
+
+use clap::ValueEnum;
+use shoal_compose::IMAGE_LABEL;
+use shoal_protocol::docker_api::Service;
+use shoal_protocol::spec::ServiceSpec;
+
+use crate::client::Client;
+use crate::commands::service::warn;
+use crate::error::CliError;
+use crate::registry::{self, RegistryArgs};
+
+/// When an image's digest is looked up in its registry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum ResolveImage {
+    Always,
+    Changed,
+    Never,
+}
+
+/// Pins the image of a spec, or keeps the old digest if the file names the same image as before. Returns true if the
+/// reference stays the same, but the nodes have a new image under it.
+pub(super) async fn pin(
+    client: &Client,
+    spec: &mut ServiceSpec,
+    running: Option<&Service>,
+    when: ResolveImage,
+    with_registry_auth: bool,
+) -> Result<bool, CliError> {
+    let named = spec.task_template.container_spec.image.clone();
+    let flags = RegistryArgs { with_registry_auth, no_resolve_image: when == ResolveImage::Never };
+    let auth = registry::header(&named, flags).await?;
+    let same = running.filter(|running| running.spec.labels.get(IMAGE_LABEL) == Some(&named));
+    let mut kept = same.map(|running| &running.spec.task_template);
+    if kept.is_none() || when == ResolveImage::Always {
+        let unpinned = registry::pin(client, &mut spec.task_template, flags, auth.as_deref()).await?;
+        // A registry that does not answer is no reason to replace tasks.
+        let pinned = format!("{}@", spec.task_template.container_spec.image);
+        kept = kept.filter(|old| unpinned.is_some() && old.container_spec.image.starts_with(&pinned));
+        let warning = unpinned.map(|unpinned| match kept {
+            Some(_) => {
+                format!("{} keeps its digest, as image {named} could not be accessed: {}", spec.name, unpinned.cause)
+            }
+            None => unpinned.to_string(),
+        });
+        warn(warning.as_slice());
+    }
+    if let Some(kept) = kept {
+        spec.task_template.container_spec.image.clone_from(&kept.container_spec.image);
+        spec.task_template.placement.platforms.clone_from(&kept.placement.platforms);
+    }
+    let image = &spec.task_template.container_spec.image;
+    match running.filter(|running| running.spec.task_template.container_spec.image == *image) {
+        Some(running) if when == ResolveImage::Always => registry::has_new_image(client, &running.id).await,
+        Some(_) | None => Ok(false),
+    }
+}

@@ -1,0 +1,59 @@
+//! Describes the differences between two specs of a service.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+use shoal_protocol::spec::{ContainerSpec, ServiceSpec};
+
+/// Returns a line for each setting that differs. Variables come first, and without their values, since plans end up in
+/// the logs of pipelines.
+pub(super) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
+    let mut specs = [old.as_shown(), new.as_shown()];
+    let [old, new] = specs.each_ref().map(|spec| &spec.task_template.container_spec);
+    let mut changes = Vec::new();
+    compare_entries(&variables(old), &variables(new), &mut changes);
+    compare_entries(&files(old), &files(new), &mut changes);
+    for spec in &mut specs {
+        let container = &mut spec.task_template.container_spec;
+        container.env.clear();
+        container.secrets.clear();
+        container.configs.clear();
+    }
+    compare("", &json!(specs[0]), &json!(specs[1]), &mut changes);
+    changes
+}
+
+fn variables(container: &ContainerSpec) -> BTreeMap<String, &String> {
+    let name = |entry: &str| format!("variable {}", entry.split_once('=').map_or(entry, |(name, _)| name));
+    container.env.iter().map(|entry| (name(entry), entry)).collect()
+}
+
+fn files(container: &ContainerSpec) -> BTreeMap<String, impl PartialEq> {
+    container.files().map(|file| (format!("file {}", file.path().unwrap_or_default()), file)).collect()
+}
+
+fn compare_entries<T: PartialEq>(old: &BTreeMap<String, T>, new: &BTreeMap<String, T>, changes: &mut Vec<String>) {
+    for name in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
+        match (old.get(name), new.get(name)) {
+            (None, _) => changes.push(format!("{name} is added")),
+            (_, None) => changes.push(format!("{name} is removed")),
+            (old, new) if old != new => changes.push(format!("{name} changes")),
+            _ => {}
+        }
+    }
+}
+
+/// Adds a line for each value that differs. Lists are compared as a whole.
+fn compare(path: &str, old: &Value, new: &Value, changes: &mut Vec<String>) {
+    match (old, new) {
+        (old, new) if old == new => {}
+        (Value::Object(old), Value::Object(new)) => {
+            for name in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
+                let dot = if path.is_empty() { "" } else { "." };
+                let [old, new] = [old, new].map(|object| object.get(name).unwrap_or(&Value::Null));
+                compare(&format!("{path}{dot}{name}"), old, new, changes);
+            }
+        }
+        (old, new) => changes.push(format!("{path}: {old} -> {new}")),
+    }
+}

@@ -1,0 +1,147 @@
+//! Versions of secrets and configs, whose data cannot be changed in place.
+//!
+//! The first version has the name from the Compose file, as with Docker's client. Each edit creates `NAME.v2`,
+//! `NAME.v3` and so on.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_compose::{NAMESPACE_LABEL, Stack};
+use shoal_protocol::Kind;
+use shoal_protocol::docker_api::{File, FileBody};
+use shoal_protocol::spec::ServiceSpec;
+
+use super::{Plan, Removal};
+use crate::commands::stack::binds::SOURCE_LABEL;
+use crate::commands::stack::cluster::Cluster;
+use crate::commands::stack::{belongs, suffixed_name};
+
+/// The label of a later version, with the name of the first one.
+const VERSION_OF_LABEL: &str = "shoal.stack.version-of";
+/// Stands for the ID of an object that does not exist yet.
+const PLACEHOLDER_ID: &str = "0";
+
+/// The stored versions of each secret and config, oldest first.
+pub(crate) struct Versions<'a> {
+    by_name: BTreeMap<(Kind, &'a str), Vec<&'a File>>,
+    /// The IDs of the versions that the services of each stack use.
+    used: BTreeSet<(Option<&'a String>, &'a str)>,
+}
+
+/// The name of the version to deploy, by the kind and name in the Compose file.
+pub(super) type Chosen = BTreeMap<(Kind, String), String>;
+
+/// Returns the secrets and configs that a stack defines.
+pub(crate) fn defined(stack: &Stack) -> impl Iterator<Item = (Kind, &FileBody)> {
+    let secrets = stack.secrets.iter().map(|body| (Kind::Secret, body));
+    secrets.chain(stack.configs.iter().map(|body| (Kind::Config, body)))
+}
+
+fn first_name(file: &File) -> &String {
+    file.spec.labels.get(VERSION_OF_LABEL).unwrap_or(&file.spec.name)
+}
+
+fn number(file: &File) -> u32 {
+    let suffix = file.spec.name.rsplit_once(".v").filter(|_| file.spec.labels.contains_key(VERSION_OF_LABEL));
+    suffix.and_then(|(_, number)| number.parse().ok()).unwrap_or(1)
+}
+
+impl<'a> Versions<'a> {
+    pub(crate) fn new(cluster: &'a Cluster) -> Self {
+        let mut by_name: BTreeMap<(Kind, &str), Vec<&File>> = BTreeMap::new();
+        for ((kind, _), file) in &cluster.files {
+            by_name.entry((*kind, first_name(file))).or_default().push(file);
+        }
+        by_name.values_mut().for_each(|versions| versions.sort_by_key(|file| number(file)));
+        let used = cluster.services.values().flat_map(|service| {
+            let stack = service.spec.labels.get(NAMESPACE_LABEL);
+            service.spec.task_template.container_spec.files().map(move |file| (stack, file.id))
+        });
+        Self { by_name, used: used.collect() }
+    }
+
+    /// Returns the versions of a secret or config, oldest first.
+    pub(crate) fn of(&self, kind: Kind, name: &'a str) -> &[&'a File] {
+        self.by_name.get(&(kind, name)).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the version that its own stack uses, or else the newest.
+    fn current(&self, kind: Kind, name: &'a str) -> Option<&'a File> {
+        let is_used = |file: &&File| self.used.contains(&(file.spec.labels.get(NAMESPACE_LABEL), &file.id));
+        self.of(kind, name).iter().copied().max_by_key(is_used)
+    }
+}
+
+/// Chooses a version for each secret and config that a stack defines or uses, and plans those that are new.
+pub(super) fn choose(stack: &Stack, cluster: &Cluster, plan: &mut Plan) -> Chosen {
+    let versions = Versions::new(cluster);
+    let mut chosen = Chosen::new();
+    for (kind, wanted) in defined(stack) {
+        if chosen.contains_key(&(kind, wanted.name.clone())) {
+            continue;
+        }
+        let stored = versions.of(kind, &wanted.name);
+        let is_same =
+            |file: &&&File| cluster.unchanged_files.contains(&file.id) && file.spec.templating == wanted.templating;
+        let same = stored.iter().rfind(is_same);
+        let mut body = wanted.clone();
+        if let Some(file) = same {
+            body.name.clone_from(&file.spec.name);
+        } else if let Some(last) = stored.last() {
+            let mut names =
+                (u64::from(number(last)) + 1..).map(|next| suffixed_name(&wanted.name, &format!(".v{next}")));
+            body.name = names.find(|name| cluster.file(kind, name).is_none()).expect("a cluster has fewer objects");
+        }
+        if body.name != wanted.name {
+            body.labels.insert(VERSION_OF_LABEL.to_owned(), wanted.name.clone());
+        }
+        chosen.insert((kind, wanted.name.clone()), body.name.clone());
+        match same {
+            None => plan.new_files.push((kind, body)),
+            Some(file) if file.spec.labels == body.labels => {}
+            Some(&file) => plan.relabelled_files.push((kind, File { spec: body, ..file.clone() })),
+        }
+    }
+    for used in stack.services.iter().flat_map(|service| service.spec.task_template.container_spec.files()) {
+        if let Some(external) = versions.current(used.kind, used.name) {
+            chosen.entry((used.kind, used.name.to_owned())).or_insert_with(|| external.spec.name.clone());
+        }
+    }
+    chosen
+}
+
+/// Returns the kind, name and ID in each of a spec's references to secrets and configs.
+pub(crate) fn references(spec: &mut ServiceSpec) -> impl Iterator<Item = (Kind, &mut String, &mut String)> {
+    let container = &mut spec.task_template.container_spec;
+    let secrets = container.secrets.iter_mut().map(|one| (Kind::Secret, &mut one.secret_name, &mut one.secret_id));
+    secrets.chain(container.configs.iter_mut().map(|one| (Kind::Config, &mut one.config_name, &mut one.config_id)))
+}
+
+/// Points a spec's references to the chosen versions.
+pub(super) fn resolve(spec: &mut ServiceSpec, chosen: &Chosen, cluster: &Cluster) {
+    for (kind, name, id) in references(spec) {
+        if let Some(version) = chosen.get(&(kind, name.clone())) {
+            name.clone_from(version);
+        }
+        cluster.file(kind, name).map_or(PLACEHOLDER_ID, |file| &file.id).clone_into(id);
+    }
+}
+
+/// Returns the stack's versions that were superseded, or whose mount is gone, and that no spec in `needed` uses. A
+/// secret that the file merely no longer defines stays, as the cluster may have the only copy.
+pub(super) fn unused<'a>(
+    stack: &str,
+    chosen: &Chosen,
+    needed: impl Iterator<Item = &'a ServiceSpec>,
+    cluster: &Cluster,
+) -> Vec<Removal> {
+    let needed: BTreeSet<&str> =
+        needed.flat_map(|spec| spec.task_template.container_spec.files()).map(|file| file.id).collect();
+    let is_obsolete = |kind: Kind, file: &File| match chosen.get(&(kind, first_name(file).clone())) {
+        Some(current) => *current != file.spec.name,
+        None => file.spec.labels.contains_key(SOURCE_LABEL),
+    };
+    let own = cluster.files.iter().filter(|(_, file)| belongs(&file.spec.labels, stack));
+    own.filter(|((kind, _), file)| is_obsolete(*kind, file) && !needed.contains(&*file.id))
+        .map(|((kind, name), file)| Removal { kind: kind.name(), name: name.clone(), id: file.id.clone() })
+        .collect()
+}

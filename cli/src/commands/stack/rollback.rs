@@ -1,0 +1,37 @@
+//! The command `shoal stack rollback`.
+
+use super::apply::{ApplyArgs, Executor};
+use super::cluster::Cluster;
+use super::history::Record;
+use super::{plan, stack_name};
+use crate::client::Client;
+use crate::error::CliError;
+
+/// Flags of `stack rollback`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct RollbackArgs {
+    #[command(flatten)]
+    apply: ApplyArgs,
+    /// Name of the stack
+    #[arg(value_parser = stack_name)]
+    stack: String,
+}
+
+/// Takes the services of a stack back to before its last deployment.
+pub(crate) async fn run(client: &Client, args: RollbackArgs) -> Result<(), CliError> {
+    let stack = &args.stack;
+    let mut cluster = Cluster::read(client, stack).await?;
+    let Some(record) = Record::last(&cluster, stack) else {
+        return Err(CliError::Failed(match cluster.services_of(stack).next() {
+            None => format!("nothing found in stack: {stack}"),
+            Some(_) => format!(
+                "stack {stack} has no earlier deployment on record; deploy the older file, or use 'shoal service \
+                 rollback'"
+            ),
+        }));
+    };
+    let configs = record.specs().flat_map(|spec| &spec.task_template.container_spec.configs);
+    cluster.read_configs(client, configs.map(|config| &*config.config_name).collect()).await?;
+    let plan = plan::rollback::plan(stack, record, &cluster).map_err(CliError::Failed)?;
+    Executor { client, args: &args.apply, plan: &plan, cluster: &cluster }.run().await
+}

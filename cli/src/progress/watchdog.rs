@@ -1,0 +1,168 @@
+//! Decides when to stop waiting for the services of a stack: at the user's timeout, or once waiting cannot help.
+//!
+//! Files for Swarm let an application crash until its database is up. So a service is only given up when no other one
+//! of the deployment has been starting for a while.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use shoal_protocol::TaskState;
+use shoal_protocol::docker_api::Task;
+use shoal_protocol::spec::RestartCondition;
+
+use super::{newest_by_slot, remark, slot_key};
+
+/// Number of tasks that have to end in one slot before it counts as a crash loop.
+const ATTEMPTS_MIN: usize = 3;
+/// Time for which tasks may fail, or fit on no node.
+const GRACE: Duration = Duration::from_secs(10);
+/// The same for a crash while other services are new: without a health check, they count as running before they serve.
+const GRACE_WITH_OTHERS: Duration = Duration::from_secs(45);
+/// The same for a task that waits for its data, whose node may be rebooting.
+const GRACE_FOR_DATA: Duration = Duration::from_secs(120);
+/// Swarm's words for a task that fits on no node. Source: SwarmKit, `scheduler.noSuitableNode`.
+const NO_SUITABLE_NODE: &str = "no suitable node";
+
+/// The limits that all waits of one deployment share.
+pub(crate) struct Watchdog {
+    started: Instant,
+    timeout: Option<Duration>,
+    crash_grace: Duration,
+    /// The last time at which a task was on its way without having failed.
+    last_activity: Cell<Instant>,
+}
+
+/// What the watchdog has seen of one service.
+#[derive(Default)]
+pub(crate) struct Observations {
+    /// The IDs of the tasks that have ended; `None` before the first poll, whose ended tasks do not count.
+    ended: Option<BTreeSet<String>>,
+    /// The number of failed attempts by slot.
+    attempts: BTreeMap<String, usize>,
+    stalled_since: Option<Instant>,
+}
+
+impl Watchdog {
+    /// Starts the timeout of a deployment that writes this many services.
+    pub(crate) fn new(timeout: Option<Duration>, services: usize) -> Self {
+        let started = Instant::now();
+        let crash_grace = if services > 1 { GRACE_WITH_OTHERS } else { GRACE };
+        Self { started, timeout, crash_grace, last_activity: Cell::new(started) }
+    }
+
+    pub(crate) fn has_timeout(&self) -> bool {
+        self.timeout.is_some()
+    }
+
+    /// Returns the reason to stop if the timeout is over.
+    pub(crate) fn expired(&self, now: Instant) -> Option<String> {
+        let timeout = self.timeout.filter(|timeout| now.duration_since(self.started) >= *timeout)?;
+        Some(format!("timed out after {timeout:?}"))
+    }
+
+    /// Returns the reason to stop waiting for a service with these up-to-date tasks.
+    pub(crate) fn check(&self, seen: &mut Observations, tasks: &[Task], now: Instant) -> Option<String> {
+        let newest = newest_by_slot(tasks.iter());
+        if let Some(reason) = self.expired(now) {
+            let is_late = |task: &&&Task| !matches!(task.status.state, TaskState::Running | TaskState::Complete);
+            let late = newest.values().find(is_late).or(newest.values().next());
+            let Some(task) = late else { return Some(reason) };
+            let cause = [*task].into_iter().chain(tasks).map(remark).find(|text| !text.is_empty());
+            let cause = cause.map(|text| format!(": {text}")).unwrap_or_default();
+            return Some(format!("{reason}, with a task in state {}{cause}", task.status.state.name()));
+        }
+        let is_blocked = |task: &Task| task.status.state == TaskState::Pending && !task.status.err.is_empty();
+        let looping = seen.count_attempts(tasks);
+        let is_active = |task: &Task| match task.status.state {
+            TaskState::Running => task.job_iteration.is_some(),
+            state => state < TaskState::Running && !is_blocked(task),
+        };
+        if newest.iter().any(|(slot, task)| is_active(task) && !seen.attempts.contains_key(slot)) {
+            self.last_activity.set(now);
+        }
+        let blocked = newest.values().find(|task| is_blocked(task));
+        if blocked.is_none() && seen.attempts.is_empty() {
+            seen.stalled_since = None;
+            return None;
+        }
+        let stalled = now.duration_since(self.last_activity.get().max(*seen.stalled_since.get_or_insert(now)));
+        let task = looping.or(blocked.copied())?;
+        let error = &task.status.err;
+        let (grace, reason) = match task.status.state {
+            TaskState::Rejected => (GRACE, format!("its tasks are rejected again and again: {error}")),
+            TaskState::Failed => (self.crash_grace, format!("its tasks fail again and again: {error}")),
+            TaskState::Complete => (
+                self.crash_grace,
+                "its tasks end with status 0 again and again; if it is to run once, set 'restart: \"no\"'".to_owned(),
+            ),
+            _ if error.starts_with(NO_SUITABLE_NODE) => (GRACE, error.clone()),
+            _ => (GRACE_FOR_DATA, error.clone()),
+        };
+        (stalled >= grace).then_some(reason)
+    }
+}
+
+impl Observations {
+    /// Counts the tasks that have ended since the last poll. Returns one of them whose slot is in a crash loop that its
+    /// restart policy does not end.
+    fn count_attempts<'a>(&mut self, tasks: &'a [Task]) -> Option<&'a Task> {
+        let is_attempt = |task: &&Task| match task.status.state {
+            TaskState::Complete => {
+                task.job_iteration.is_none() && task.spec.restart_policy.condition == RestartCondition::Any
+            }
+            state => matches!(state, TaskState::Failed | TaskState::Rejected),
+        };
+        let ended = || tasks.iter().filter(is_attempt);
+        let before = self.ended.replace(ended().map(|task| task.id.clone()).collect())?;
+        let mut looping = None;
+        for task in ended().filter(|task| !before.contains(&task.id)) {
+            let attempts = self.attempts.entry(slot_key(task)).or_default();
+            *attempts += 1;
+            let is_endless = task.spec.restart_policy.max_attempts == 0 || task.status.state == TaskState::Rejected;
+            if *attempts >= ATTEMPTS_MIN && is_endless {
+                looping = Some(task);
+            }
+        }
+        looping
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use shoal_protocol::json::read_value;
+
+    use super::*;
+
+    fn task(id: u64, state: &str, error: &str) -> Task {
+        read_value(json!({"ID": id.to_string(), "Slot": 1, "Status": {"State": state, "Err": error}})).unwrap()
+    }
+
+    #[test]
+    fn a_wait_ends_once_it_cannot_succeed() {
+        // A new task is in the state every 5 s. Another service starts for `busy` seconds.
+        for (name, state, error, services, busy, timeout, want) in [
+            ("a crash loop", "failed", "exit 1", 1, 0, None, Some(15)),
+            ("a crash loop beside a new service", "failed", "exit 1", 2, 0, None, Some(50)),
+            ("a crash loop while the database is pulled", "failed", "exit 1", 2, 100, None, Some(145)),
+            ("a program that ends", "complete", "", 1, 0, None, Some(15)),
+            ("a missing image", "rejected", "no such image", 2, 0, None, Some(15)),
+            ("no node fits", "pending", "no suitable node (…)", 1, 0, None, Some(10)),
+            ("the data's node is down", "pending", "waiting for node n2", 1, 0, None, Some(120)),
+            ("a slow pull", "preparing", "", 1, 0, None, None),
+            ("a slow pull with a timeout", "preparing", "", 1, 0, Some(30), Some(30)),
+        ] {
+            let watchdog = Watchdog::new(timeout.map(Duration::from_secs), services);
+            let mut seen = Observations::default();
+            let ended = (0..600).find(|second| {
+                let now = watchdog.started + Duration::from_secs(*second);
+                if *second <= busy {
+                    watchdog.check(&mut Observations::default(), &[task(0, "preparing", "")], now);
+                }
+                watchdog.check(&mut seen, &[task(second / 5, state, error)], now).is_some()
+            });
+            assert_eq!(ended, want, "{name}");
+        }
+    }
+}

@@ -12,6 +12,10 @@ use shoal_tests::wait::wait_until;
 
 use crate::{PUBLISHED, WAIT, check, formed};
 
+mod failures;
+mod laptop;
+mod mounts;
+
 /// Timeout of a request.
 const LIMIT: Duration = Duration::from_secs(5);
 
@@ -41,7 +45,7 @@ volumes: {data: }
 #[ignore = "needs root"]
 fn a_stack_is_deployed_changed_and_removed_with_shoal_alone() -> Result<()> {
     let cluster = formed(1)?;
-    check(&cluster, walk(&cluster))
+    check(&cluster, life_cycle(&cluster))
 }
 
 /// `docker` has to be installed.
@@ -85,7 +89,7 @@ fn take_turns(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-fn walk(lab: &Lab) -> Result<()> {
+fn life_cycle(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("stack.yml");
@@ -101,8 +105,8 @@ fn walk(lab: &Lab) -> Result<()> {
     let planned = deploy(&["--dry-run"])?;
     ensure!(planned.contains("create service st_web from shoal/whoami:latest"), "{planned}");
     ensure!(shoal.ok(&["stack", "ls", "--format", "{{.Name}}"])?.is_empty(), "a dry run creates nothing");
-    let said = deploy(&[])?;
-    let lines: Vec<&str> = said.lines().collect();
+    let output = deploy(&[])?;
+    let lines: Vec<&str> = output.lines().collect();
     let want = [
         "network st_default",
         "secret st_key",
@@ -111,7 +115,7 @@ fn walk(lab: &Lab) -> Result<()> {
         "service st_web",
         "service st_late",
     ];
-    ensure!(lines == want.map(|what| format!("Creating {what}")), "{said}");
+    ensure!(lines == want.map(|what| format!("Creating {what}")), "{output}");
     ensure!(lab.get(1, PUBLISHED, "/", LIMIT)?.status == 200);
     let spec =
         shoal.ok(&["service", "inspect", "--format", "{{json .Spec.TaskTemplate.ContainerSpec.Env}}", "st_web"])?;
@@ -126,7 +130,7 @@ fn walk(lab: &Lab) -> Result<()> {
     fs::write(&path, lines.collect::<Vec<_>>().join("\n").replace("replicas: 2", "replicas: 3"))?;
     let planned = deploy(&["--dry-run", "--prune"])?;
     ensure!(
-        planned == "remove service st_late\nupdate service st_web: Mode.Replicated.Replicas: 2 -> 3\n",
+        planned == "update service st_web: Mode.Replicated.Replicas: 2 -> 3\nremove service st_late\n",
         "{planned}"
     );
     deploy(&["--prune"])?;
@@ -135,10 +139,9 @@ fn walk(lab: &Lab) -> Result<()> {
     ensure!(before.intersection(&tasks()?).count() >= 2, "tasks were replaced by a change of their number");
     ensure!(shoal.ok(&["stack", "ls", "--format", "{{.Name}} {{.Services}}"])? == "st 2\n");
 
-    // A config keeps its data.
     fs::write(dir.path().join("conf"), "other")?;
-    let refused = shoal.run(&["stack", "deploy", "-c", &file, "st"])?;
-    ensure!(refused.code == 1 && refused.stderr.contains("give the new one another name"), "{refused:?}");
+    let planned = deploy(&["--dry-run"])?;
+    ensure!(planned == "create config st_conf.v2\nupdate service st_web: file /conf changes\n", "{planned}");
 
     // Programs that end are waited for until they have, and a failure is named.
     let once = |command: &str| {
@@ -148,8 +151,8 @@ fn walk(lab: &Lab) -> Result<()> {
     };
     fs::write(&path, format!("services: {{good: {}, bad: {}}}", once("[work, '0']"), once("[check]")))?;
     let ended = shoal.run(&["stack", "deploy", "-c", &file, "st"])?;
-    let told = ["st_good: verify: Service st_good converged", "st_bad: a task has failed"];
-    ensure!(ended.code == 1 && told.iter().all(|line| ended.stderr.contains(line)), "{ended:?}");
+    let expected = ["st_good: verify: Service st_good converged", "st_bad: a task has failed"];
+    ensure!(ended.code == 1 && expected.iter().all(|line| ended.stderr.contains(line)), "{ended:?}");
 
     shoal.ok(&["stack", "rm", "--detach=false", "st"])?;
     ensure!(shoal.ok(&["stack", "rm", "st"])?.is_empty(), "nothing is left");

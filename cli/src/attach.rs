@@ -117,7 +117,7 @@ impl<'a> AttachedTask<'a> {
 
     async fn show_log(&self) -> Result<(), CliError> {
         let output = self.0.client.stream(&format!("{}/logs?follow=1&stdout=1&stderr=1", self.0.path)).await?;
-        multiplex::show(output, async |bytes| Ok(bytes)).await
+        multiplex::show(output).await
     }
 
     /// Polls the task at this interval until it has ended.

@@ -45,8 +45,11 @@ pub(crate) fn instead_of(parent: &str, command: &str) -> Option<String> {
         ("", "stop" | "kill") => "use 'shoal service scale SERVICE=0', or Docker's client for one container",
         ("", "load") => "use 'shoal image load'",
         ("", "rmi") => "use 'shoal image rm'",
-        ("", "compose") => "use 'shoal stack deploy -c FILE NAME'",
-        ("" | "image", "build") => "use Docker or another builder; 'shoal image load --all' takes its archive",
+        ("", "compose" | "up") => "use 'shoal stack deploy -c FILE NAME'",
+        ("", "down") => "use 'shoal stack rm NAME'",
+        ("" | "image", "build") => {
+            "use 'shoal stack deploy --build', or give a builder's archive to 'shoal image load --all'"
+        }
         ("", "info" | "version") => "use 'shoal status', or 'shoal upgrade' for the versions of all nodes",
         ("system", "df") => "use 'shoal images' and 'shoal volume ls', or 'docker system df'",
         _ => return None,

@@ -18,6 +18,7 @@ mod progress;
 mod prompt;
 mod registry;
 mod session;
+mod short_names;
 #[cfg(test)]
 mod snapshot;
 mod status;

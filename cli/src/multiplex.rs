@@ -30,18 +30,15 @@ impl Stream {
     }
 }
 
-/// Writes the output in an answer of the daemon to the streams of this process, each frame as `change` returns it.
-pub(crate) async fn show(
-    mut body: Incoming,
-    mut change: impl AsyncFnMut(Vec<u8>) -> Result<Vec<u8>, CliError>,
-) -> Result<(), CliError> {
+/// Writes the output in an answer of the daemon to the streams of this process.
+pub(crate) async fn show(mut body: Incoming) -> Result<(), CliError> {
     let mut frames = FrameDecoder::default();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| CliError::Failed(format!("the output ended early: {error}")))?;
         let Ok(data) = frame.into_data() else { continue };
         frames.feed(&data);
         while let Some((stream, bytes)) = frames.next()? {
-            stream.write(&change(bytes).await?)?;
+            stream.write(&bytes)?;
         }
     }
     frames.finish()

@@ -1,12 +1,12 @@
 //! `shoal attach`: `docker attach` for the tasks of all nodes.
 
 use shoal_protocol::detach_keys::DetachKeys;
-use shoal_protocol::docker_api::Task;
 
 use crate::attach::AttachedTask;
-use crate::client::{Client, escape};
+use crate::client::Client;
 use crate::error::CliError;
 use crate::session;
+use crate::short_names;
 
 /// Flags of `attach`.
 #[derive(Debug, clap::Args)]
@@ -24,7 +24,7 @@ pub(crate) struct AttachArgs {
 
 /// Connects the user with a task's own program, and ends with its exit status if it ends.
 pub(crate) async fn run(client: &Client, args: AttachArgs) -> Result<(), CliError> {
-    let task: Task = client.get(&format!("/tasks/{}", escape(&args.task))).await?;
+    let task = short_names::task(client, &args.task).await?;
     let container = &task.spec.container_spec;
     let is_typed = container.open_stdin && !args.no_stdin;
     session::check_input(is_typed, container.tty)?;

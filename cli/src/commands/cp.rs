@@ -9,12 +9,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Method;
 use serde::Deserialize;
-use shoal_protocol::docker_api::Task;
 use shoal_protocol::units::human_size;
 
 use self::destination::{Destination, Kind, base_name};
 use crate::client::{Client, escape};
 use crate::error::CliError;
+use crate::short_names;
 
 mod destination;
 mod local;
@@ -98,7 +98,7 @@ struct ContainerFiles<'a> {
 
 impl<'a> ContainerFiles<'a> {
     async fn for_task(client: &'a Client, task: &str) -> Result<Self, CliError> {
-        let task: Task = client.get(&format!("/tasks/{}", escape(task))).await?;
+        let task = short_names::task(client, task).await?;
         Ok(Self { client, task: task.id })
     }
 

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 use shoal_protocol::detach_keys::DetachKeys;
-use shoal_protocol::docker_api::Task;
 
 use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::flags::service;
 use crate::session::{self, Session};
+use crate::short_names;
 use crate::terminal;
 
 /// Flags of `exec`.
@@ -42,7 +42,7 @@ pub(crate) struct ExecArgs {
     /// Working directory inside the container
     #[arg(short, long, default_value = "", hide_default_value = true, value_name = "DIR")]
     workdir: String,
-    /// Task name (SERVICE.SLOT) or ID, container ID, or name of a service with one task
+    /// Task name (SERVICE.SLOT) or ID, container ID, or name of a service for its first running task
     #[arg(value_name = "TASK")]
     task: String,
     /// Command to run, with its arguments
@@ -57,7 +57,7 @@ pub(crate) async fn run(client: &Client, args: ExecArgs) -> Result<(), CliError>
         env.extend(service::env_from_file(file)?);
     }
     env.extend(service::env_from_flags(&args.env)?);
-    let task: Task = client.get(&format!("/tasks/{}", escape(&args.task))).await?;
+    let task = short_names::any_replica(client, &args.task).await?;
     let typed = args.interactive && !args.detach;
     session::check_input(typed, args.tty)?;
     let size = if args.tty { terminal::size() } else { None };

@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
+use shoal_compose::NAMESPACE_LABEL;
 use shoal_protocol::detach_keys::DetachKeys;
-use shoal_protocol::docker_api::{Created, Task};
+use shoal_protocol::docker_api::{Created, Service, Task};
 use shoal_protocol::spec::container::{AWAIT_CLIENT, STDIN_ONCE};
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
-use shoal_protocol::spec::{Mode, ReplicatedJob, RestartCondition, ServiceSpec};
+use shoal_protocol::spec::{Mode, ReplicatedJob, RestartCondition, ServiceSpec, TaskTemplate};
 use shoal_protocol::{Kind, TaskState};
 
 use crate::attach::{self, AttachedTask, Outcome, POLL_INTERVAL};
@@ -23,6 +24,7 @@ use crate::output::print;
 use crate::progress::remark;
 use crate::registry::{self, RegistryArgs};
 use crate::session;
+use crate::short_names;
 use crate::table::printable;
 use crate::terminal::signalled;
 
@@ -80,7 +82,10 @@ pub(crate) struct RunArgs {
     network: Vec<NetworkFlag>,
     #[command(flatten)]
     registry: RegistryArgs,
-    /// Image to run
+    /// Take the image, variables, mounts, secrets and networks from a service, as 'docker compose run' does
+    #[arg(short, long)]
+    service: bool,
+    /// Image to run, or the service with --service
     image: String,
     /// Command and arguments that replace those of the image
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
@@ -117,7 +122,7 @@ pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> 
 
 /// Creates the job and returns its ID.
 async fn create(client: &Client, args: &RunArgs) -> Result<String, CliError> {
-    let mut spec = build(args)?;
+    let mut spec = build(args, base_template(client, args).await?)?;
     let template = &mut spec.task_template;
     networks::change(&mut template.networks, &[], networks::resolve(client, &args.network).await?)?;
     secrets::change_secrets(
@@ -130,25 +135,65 @@ async fn create(client: &Client, args: &RunArgs) -> Result<String, CliError> {
         &[],
         secrets::resolve(client, Kind::Config, &args.config).await?,
     );
-    let auth = registry::header(&args.image, args.registry).await?;
-    let unpinned = registry::pin(client, template, args.registry, auth.as_deref()).await?;
+    let auth = registry::header(&template.container_spec.image, args.registry).await?;
+    let unpinned = match args.service {
+        true => None,
+        false => registry::pin(client, template, args.registry, auth.as_deref()).await?,
+    };
     let created: Created = client.post_as(auth.as_deref(), "/services/create", &spec).await?;
     warn(&unpinned.iter().map(ToString::to_string).chain(created.warnings).collect::<Vec<_>>());
     Ok(created.id)
 }
 
-fn build(args: &RunArgs) -> Result<ServiceSpec, CliError> {
+/// Returns the task template that the flags change: that of the service, or one with the image alone.
+async fn base_template(client: &Client, args: &RunArgs) -> Result<TaskTemplate, CliError> {
+    if !args.service {
+        let mut template = TaskTemplate::default();
+        template.container_spec.image.clone_from(&args.image);
+        return Ok(template);
+    }
+    let name = short_names::resolve(client, &args.image).await?;
+    let service: Service = client.get(&format!("/services/{}", escape(&name))).await?;
+    Ok(one_off(service.spec))
+}
+
+/// Returns a service's task template without what makes a task one of its replicas.
+fn one_off(spec: ServiceSpec) -> TaskTemplate {
+    let mut template = spec.task_template;
+    if template.networks.is_empty() {
+        template.networks = spec.networks;
+    }
+    // The job must not get the service's requests, nor be killed for failing its health check.
+    template.networks.iter_mut().for_each(|network| network.aliases.clear());
+    let container = &mut template.container_spec;
+    container.hostname.clear();
+    container.healthcheck.get_or_insert_default().test = vec!["NONE".to_owned()];
+    container.labels.remove(NAMESPACE_LABEL);
+    template
+}
+
+fn build(args: &RunArgs, task_template: TaskTemplate) -> Result<ServiceSpec, CliError> {
     let mode = Mode { replicated_job: Some(ReplicatedJob::default()), ..Mode::default() };
-    let mut spec = ServiceSpec { name: args.name.clone(), mode, ..ServiceSpec::default() };
+    let mut spec = ServiceSpec { name: args.name.clone(), mode, task_template, ..ServiceSpec::default() };
     // A migration must not run twice: neither after it failed, nor beside itself on a node that is only cut off.
     spec.labels.insert(ON_NODE_LOSS.to_owned(), WAIT.to_owned());
     let template = &mut spec.task_template;
     template.restart_policy.condition = RestartCondition::None;
     service::change_list(&mut template.placement.constraints, &[], &args.constraint);
     let container = &mut template.container_spec;
-    (container.image, container.args) = (args.image.clone(), args.args.clone());
-    (container.user, container.dir) = (args.user.clone(), args.workdir.clone());
-    (container.tty, container.open_stdin) = (args.tty, args.interactive);
+    if let Some(entrypoint) = &args.entrypoint {
+        container.command = vec![entrypoint.clone()];
+    }
+    if args.entrypoint.is_some() || !args.args.is_empty() {
+        container.args.clone_from(&args.args);
+    }
+    for (field, flag) in [(&mut container.user, &args.user), (&mut container.dir, &args.workdir)] {
+        if !flag.is_empty() {
+            field.clone_from(flag);
+        }
+    }
+    container.tty = args.tty;
+    container.open_stdin = args.interactive;
     // As with `docker run`, the program's input ends with this command's. Docker Engine would end a terminal, too.
     if args.interactive && !args.tty && !args.detach {
         container.labels.insert(STDIN_ONCE.to_owned(), true.to_string());
@@ -156,7 +201,6 @@ fn build(args: &RunArgs) -> Result<ServiceSpec, CliError> {
     if !args.detach {
         container.labels.insert(AWAIT_CLIENT.to_owned(), true.to_string());
     }
-    container.command.extend(args.entrypoint.clone());
     for file in &args.env_file {
         service::change_env(&mut container.env, &[], &service::env_from_file(file)?);
     }

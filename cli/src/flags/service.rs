@@ -74,7 +74,7 @@ pub(crate) struct SpecArgs {
     on_node_loss: Option<String>,
     /// Time to wait for a failed node before rescheduling its tasks (ns|us|ms|s|m|h) (default with reschedule: 0s,
     /// 30s for tasks with data on the node)
-    #[arg(long, value_name = "DURATION")]
+    #[arg(long, visible_alias = "node-loss-timeout", value_name = "DURATION")]
     patience: Option<Nanos>,
     /// Time to wait before force killing a container (ns|us|ms|s|m|h)
     #[arg(long, value_name = "DURATION")]

@@ -1,15 +1,29 @@
 //! The command `shoal service logs`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use self::reorder::ReorderBuffer;
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use shoal_protocol::WallTime;
 use shoal_protocol::docker_api::{Node, Service, Task};
+use tokio::time::{Instant, timeout_at};
 
 use crate::client::{Client, escape};
 use crate::commands::tasks::slot_name;
 use crate::error::CliError;
-use crate::multiplex;
+use crate::multiplex::FrameDecoder;
 use crate::output::short_id;
+use crate::short_names;
 use crate::time;
+
+mod reorder;
+
+/// Time for which a followed log is held back at its start, so that the earlier lines of all nodes can arrive.
+const BACKLOG_WINDOW: Duration = Duration::from_secs(1);
+/// Time for which later lines are held back.
+const LIVE_WINDOW: Duration = Duration::from_millis(100);
 
 /// Flags of `service logs`.
 #[derive(Debug, clap::Args)]
@@ -38,7 +52,7 @@ pub(crate) struct LogsArgs {
     /// Do not truncate output
     #[arg(long)]
     no_trunc: bool,
-    /// Name or ID of a service or task (e.g. db or db.1)
+    /// Name or ID of a service or task (e.g. shop_db, db or db.1)
     #[arg(value_name = "SERVICE|TASK")]
     name: String,
 }
@@ -51,32 +65,66 @@ fn tail(text: &str) -> Result<String, String> {
     }
 }
 
-/// Prints the output of tasks.
+/// Prints the output of tasks in the order of time.
 pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<(), CliError> {
-    let path = match client.get::<Service>(&format!("/services/{}", escape(&args.name))).await {
+    let name = short_names::resolve(client, &args.name).await?;
+    let path = match client.get::<Service>(&format!("/services/{}", escape(&name))).await {
         Ok(service) => format!("/services/{}/logs", escape(&service.id)),
-        Err(error) if error.is_not_found() => {
-            match client.get::<Task>(&format!("/tasks/{}", escape(&args.name))).await {
-                Ok(task) => format!("/tasks/{}/logs", escape(&task.id)),
-                Err(error) if error.is_not_found() => {
-                    return Err(CliError::Failed(format!("no such task or service: {}", args.name)));
-                }
-                Err(error) => return Err(error),
+        Err(error) if error.is_not_found() => match client.get::<Task>(&format!("/tasks/{}", escape(&name))).await {
+            Ok(task) => format!("/tasks/{}/logs", escape(&task.id)),
+            Err(error) if error.is_not_found() => {
+                return Err(CliError::Failed(format!("no such task or service: {}", args.name)));
             }
-        }
+            Err(error) => return Err(error),
+        },
         Err(error) => return Err(error),
     };
     let query = format!(
-        "?follow={}&stdout=1&stderr=1&details={}&timestamps={}&tail={}&since={}",
+        "?follow={}&stdout=1&stderr=1&details=1&timestamps=1&tail={}&since={}",
         u8::from(args.follow),
-        u8::from(!args.raw),
-        u8::from(args.timestamps),
         args.tail,
         args.since.as_deref().unwrap_or("0")
     );
     let body = client.stream(&(path + &query)).await?;
     let mut prefixes = Prefixes { client, args: &args, known: BTreeMap::new() };
-    multiplex::show(body, async |line| if args.raw { Ok(line) } else { prefixes.replace(&line).await }).await
+    let mut buffer = ReorderBuffer::default();
+    let result = read(body, &mut prefixes, &mut buffer).await;
+    flush(&mut buffer)?;
+    result
+}
+
+/// Reads lines into the buffer until the response ends. Prints them whenever the buffer is full or its time is up.
+async fn read(mut body: Incoming, prefixes: &mut Prefixes<'_>, buffer: &mut ReorderBuffer) -> Result<(), CliError> {
+    let follow = prefixes.args.follow;
+    let mut frames = FrameDecoder::default();
+    let mut due = follow.then(|| Instant::now() + BACKLOG_WINDOW);
+    loop {
+        if buffer.is_full() || due.take_if(|due| *due <= Instant::now()).is_some() {
+            flush(buffer)?;
+        }
+        let chunk = match due {
+            Some(due) => timeout_at(due, body.frame()).await,
+            None => Ok(body.frame().await),
+        };
+        let Ok(chunk) = chunk else { continue };
+        let Some(chunk) = chunk else { return frames.finish() };
+        let chunk = chunk.map_err(|error| CliError::Failed(format!("the output ended early: {error}")))?;
+        frames.feed(&chunk.into_data().unwrap_or_default());
+        while let Some((stream, line)) = frames.next()? {
+            match split_details(&line) {
+                Some((time, details, text)) => {
+                    let line = prefixes.render(time, details, text).await;
+                    buffer.push(details, WallTime::parse(time).unwrap_or_default(), stream, line);
+                }
+                None => buffer.push("", WallTime::default(), stream, line),
+            }
+        }
+        due = due.or_else(|| follow.then(|| Instant::now() + LIVE_WINDOW));
+    }
+}
+
+fn flush(buffer: &mut ReorderBuffer) -> Result<(), CliError> {
+    buffer.drain().try_for_each(|(stream, line)| stream.write(&line))
 }
 
 /// The prefixes that tell which task wrote a line. Each task is looked up once.
@@ -87,24 +135,17 @@ struct Prefixes<'a> {
 }
 
 impl Prefixes<'_> {
-    /// Replaces the details at the start of a line, after its timestamp, by the task's name and node.
-    async fn replace(&mut self, line: &[u8]) -> Result<Vec<u8>, CliError> {
-        let Some(parts) = split_details(line, self.args.timestamps) else { return Ok(line.to_vec()) };
-        let (time, details, text) = parts;
+    /// Returns a line as it is printed: the timestamp if it is wanted, the task's name and node, and the text.
+    async fn render(&mut self, time: &str, details: &str, text: &[u8]) -> Vec<u8> {
+        let time = if self.args.timestamps { format!("{time} ") } else { String::new() };
+        if self.args.raw {
+            return [time.as_bytes(), text].concat();
+        }
         if !self.known.contains_key(details) {
             let prefix = self.look_up(details).await;
             self.known.insert(details.to_owned(), prefix);
         }
-        let mut out = Vec::with_capacity(line.len());
-        // Docker's client prints the timestamp first.
-        if !time.is_empty() {
-            out.extend_from_slice(time.as_bytes());
-            out.push(b' ');
-        }
-        out.extend_from_slice(self.known[details].as_bytes());
-        out.extend_from_slice(b"    | ");
-        out.extend_from_slice(text);
-        Ok(out)
+        [time.as_bytes(), self.known[details].as_bytes(), b"    | ", text].concat()
     }
 
     async fn look_up(&self, details: &str) -> String {
@@ -136,18 +177,12 @@ impl Prefixes<'_> {
     }
 }
 
-/// Splits a line into timestamp (empty if not requested), details and text. Returns `None` if the line has no details.
-fn split_details(line: &[u8], has_time: bool) -> Option<(&str, &str, &[u8])> {
-    let blank = |bytes: &[u8]| bytes.iter().position(|byte| *byte == b' ');
-    let (time, rest) = if has_time {
-        let at = blank(line)?;
-        (std::str::from_utf8(&line[..at]).ok()?, &line[at + 1..])
-    } else {
-        ("", line)
-    };
-    let at = blank(rest)?;
-    let details = std::str::from_utf8(&rest[..at]).ok()?;
-    details.contains("com.docker.swarm.task.id=").then_some((time, details, &rest[at + 1..]))
+/// Splits a line into timestamp, details and text. Returns `None` if the line has no details.
+fn split_details(line: &[u8]) -> Option<(&str, &str, &[u8])> {
+    let mut parts = line.splitn(3, |byte| *byte == b' ');
+    let time = std::str::from_utf8(parts.next()?).ok()?;
+    let details = std::str::from_utf8(parts.next()?).ok()?;
+    details.contains("com.docker.swarm.task.id=").then_some((time, details, parts.next()?))
 }
 
 #[cfg(test)]
@@ -158,8 +193,8 @@ mod tests {
     fn details_are_found_before_the_text() {
         let details = "com.docker.swarm.node.id=n,com.docker.swarm.service.id=s,com.docker.swarm.task.id=t";
         let line = format!("2026-11-23T01:52:37.3Z {details} listening on 8080\n");
-        let (time, found, text) = split_details(line.as_bytes(), true).unwrap();
+        let (time, found, text) = split_details(line.as_bytes()).unwrap();
         assert_eq!((time, found, text), ("2026-11-23T01:52:37.3Z", details, b"listening on 8080\n".as_slice()));
-        assert!(split_details(b"plain text\n", false).is_none());
+        assert!(split_details(b"plain text\n").is_none());
     }
 }

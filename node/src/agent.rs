@@ -22,6 +22,7 @@ use shoal_protocol::spec::templates::volume_names;
 use tokio::sync::{AcquireError, Semaphore, mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+pub use self::image_pull::BuiltImages;
 use crate::connection_tracker::ConnectionTracker;
 
 mod connection_drain;
@@ -82,16 +83,18 @@ impl Agent {
         driver: Arc<dyn Driver>,
         files: TaskFiles,
         moves: Option<Arc<Moves>>,
+        built_images: Option<Arc<dyn BuiltImages>>,
         tracker: Arc<ConnectionTracker>,
         reports: mpsc::Sender<(TaskId, DriverReport)>,
     ) -> AgentHandle {
-        Self::spawn_with(driver, files, moves, tracker, reports, TIMEOUTS)
+        Self::spawn_with(driver, files, moves, built_images, tracker, reports, TIMEOUTS)
     }
 
     fn spawn_with(
         driver: Arc<dyn Driver>,
         files: TaskFiles,
         moves: Option<Arc<Moves>>,
+        built_images: Option<Arc<dyn BuiltImages>>,
         tracker: Arc<ConnectionTracker>,
         reports: mpsc::Sender<(TaskId, DriverReport)>,
         timeouts: Timeouts,
@@ -101,6 +104,7 @@ impl Agent {
             driver,
             files,
             moves,
+            built_images: built_images.map(tokio::sync::Mutex::new),
             tracker,
             timeouts,
             reports,
@@ -125,6 +129,8 @@ struct Shared {
     files: TaskFiles,
     /// Volume migration, if the driver supports volumes. A task waits for volumes that are still being transferred.
     moves: Option<Arc<Moves>>,
+    /// Locked during a download, so that the replicas of a service download their image once.
+    built_images: Option<tokio::sync::Mutex<Arc<dyn BuiltImages>>>,
     tracker: Arc<ConnectionTracker>,
     timeouts: Timeouts,
     reports: mpsc::Sender<(TaskId, DriverReport)>,

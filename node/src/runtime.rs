@@ -31,6 +31,7 @@ use crate::main_thread;
 mod addresses;
 mod api_server;
 pub mod backend;
+mod built_images;
 pub mod clock;
 pub mod command;
 mod driver_choice;
@@ -61,6 +62,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The state of the running daemon.
 struct Daemon {
+    event_loop: LoopHandle,
     config: Config,
     /// This node's addresses. They are provisional while it is in no cluster.
     addresses: Addresses,
@@ -128,7 +130,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let is_output_open = config.workers_read_all_logs;
     let own = backend::Own { status, is_locked, missing, storage: storage.clone(), is_output_open };
     image_gc::spawn(api_loop.clone(), config.image_rules());
-    let backend = backend::NodeBackend::new(api_loop, own, engine.clone(), events.clone());
+    let backend = backend::NodeBackend::new(api_loop.clone(), own, engine.clone(), events.clone());
     let router = shoal_api::router(Arc::new(backend), metrics);
     let shutdown = CancellationToken::new();
     let servers = api_server::serve(&config, tls, &router, &shutdown).await?;
@@ -139,6 +141,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let links =
         DedicatedRuntime::start("links".to_owned()).context("failed to start the thread for links to other nodes")?;
     let mut daemon = Daemon {
+        event_loop: api_loop,
         config,
         addresses,
         machine: addresses::watch(),

@@ -11,6 +11,10 @@ const TAG_CHARS_MAX: usize = 128;
 /// Name of Docker Hub in references.
 pub const HUB: &str = "docker.io";
 
+/// The tag of an image that `shoal stack deploy` has built is this prefix and the first digits of the image's ID.
+const BUILT_TAG_PREFIX: &str = "shoal-";
+const BUILT_TAG_DIGITS: usize = 12;
+
 /// A reference to an image: `name`, `name:tag`, `name@digest` or `name:tag@digest`, in Docker's familiar form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reference {
@@ -71,6 +75,11 @@ impl Reference {
         format!("{}@{digest}", self.name)
     }
 
+    /// Returns the reference for a build of this repository whose image has the hexadecimal `id`.
+    pub fn built_as(&self, id: &str) -> String {
+        format!("{}:{BUILT_TAG_PREFIX}{id:.BUILT_TAG_DIGITS$}", self.name)
+    }
+
     /// Returns the registry as `HOST` or `HOST:PORT`; [`HUB`] if none is named.
     pub fn registry(&self) -> &str {
         split_host(&self.name).0.unwrap_or(HUB)
@@ -101,6 +110,24 @@ impl fmt::Display for Reference {
             Some(digest) => write!(f, "@{digest}"),
             None => Ok(()),
         }
+    }
+}
+
+/// Returns true for a reference from [`Reference::built_as`]. Nodes get such an image from a manager, never from a
+/// registry.
+pub fn is_built(image: &str) -> bool {
+    let digits = image.rsplit_once(':').and_then(|(_, tag)| tag.strip_prefix(BUILT_TAG_PREFIX));
+    digits.is_some_and(|digits| digits.len() == BUILT_TAG_DIGITS && digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
+/// Maps the kernel's name of an architecture to the one in images.
+pub fn oci_architecture(architecture: &str) -> &str {
+    match architecture {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        "armv6l" | "armv7l" => "arm",
+        "i686" => "386",
+        other => other,
     }
 }
 
@@ -208,5 +235,13 @@ mod tests {
             let got = (reference.registry(), &*reference.repository(), reference.version(), &*reference.to_string());
             assert_eq!(got, (registry, repository, version, shown), "{text}");
         }
+    }
+
+    #[test]
+    fn a_built_image_is_recognised_by_its_tag() {
+        let built = Reference::parse("localhost:5000/app:1").unwrap().built_as(&"ab".repeat(32));
+        assert_eq!(built, "localhost:5000/app:shoal-abababababab");
+        assert!(is_built(&built));
+        assert!(!["app:shoal-1", "app:abababababab", "shoal-abababababab"].into_iter().any(is_built));
     }
 }

@@ -137,7 +137,7 @@ run_services() {
 
 part containers 12 'real clusters: exec, attach, logs, events, docker run, and what containers leave' \
   cli/src/top node/api node/containers/src/embedded
-claims_modules attach container_ops events exec leftovers logs noisy_neighbour standalone top
+claims_modules attach container_ops events exec leftovers logs noisy_neighbour short_names standalone top
 run_containers() {
   need docker docker.io
   run_cluster
@@ -161,9 +161,10 @@ run_databases() {
 }
 
 part images 15 'real clusters: registries, shared layers, pruning, and starts that fail' \
-  node/images
-claims_modules images start_failures registry image_transfer
+  node/images cli/src/commands/stack/build
+claims_modules build images start_failures registry image_transfer
 run_images() {
+  need buildah buildah
   need docker-registry docker-registry
   run_cluster
 }

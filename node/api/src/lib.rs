@@ -14,6 +14,7 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use shoal_control::quota::Limits;
 use shoal_network::fair_semaphore::FairSemaphore;
+use shoal_protocol::NodeId;
 
 use self::server::caller::QuotaKey;
 
@@ -62,6 +63,8 @@ struct Api {
     request_permits: FairSemaphore<QuotaKey>,
     /// Limits concurrent network checks.
     network_check_permits: FairSemaphore<QuotaKey>,
+    /// Limits the built images that are sent to other nodes at once.
+    image_transfer_permits: FairSemaphore<NodeId>,
     /// Number of requests so far; each request is logged with its number.
     request_count: Arc<AtomicU64>,
     page_cache: Arc<shoal::page::PageCache>,
@@ -75,6 +78,7 @@ pub fn router(backend: Arc<dyn Backend>, metrics: Arc<Metrics>) -> Router {
         metrics,
         request_permits: FairSemaphore::new(REQUEST_LIMITS),
         network_check_permits: FairSemaphore::new(shoal::network_check::CHECK_LIMITS),
+        image_transfer_permits: FairSemaphore::new(shoal::built_images::TRANSFER_LIMITS),
         request_count: Arc::default(),
         page_cache: Arc::default(),
         execs: local::exec::Execs::default(),

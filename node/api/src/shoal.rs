@@ -9,6 +9,7 @@ use crate::Api;
 use crate::swarm::nodes;
 use crate::swarm::services::resolve_image;
 
+pub(crate) mod built_images;
 mod layers;
 pub(crate) mod network_check;
 pub(crate) mod page;
@@ -28,6 +29,8 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/networks/check", get(network_check::check))
         .route("/shoal/stats", get(stats::list))
         .route("/shoal/layers/{digest}", get(layers::layer))
+        .route("/shoal/images/distribute", post(built_images::distribute))
+        .route("/tasks/{id}/image", get(built_images::of_task))
         .route("/shoal/tagged", get(resolve_image::tagged))
         .route("/shoal/services/{name}/image", get(resolve_image::changed))
         .route("/shoal/self/{what}", post(nodes::drain_or_resume_peer))

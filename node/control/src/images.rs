@@ -3,7 +3,8 @@
 //!
 //! An image is in use if a container has it, or a version of a service that may start on this node: the current one, or
 //! the one that a rollback restores. An image that a user added is kept until a task has used it. Images that did not
-//! come from a registry may exist nowhere else, so they are kept unless the policy allows their removal.
+//! come from a registry may exist nowhere else, so they are kept unless the policy allows their removal. Those that a
+//! deployment has built can be built again, and count as pulled.
 //!
 //! This module does not know which images share layers. So it picks one image at a time, and the caller asks again with
 //! the new free space.
@@ -39,6 +40,9 @@ pub struct GcPolicy {
 pub struct Usage {
     /// True if the image was pulled from a registry, false if it was loaded from an archive.
     pub is_pulled: bool,
+    /// True if all its tags are from builds of `shoal stack deploy`, each of which leaves one more image.
+    #[serde(skip)]
+    pub is_built: bool,
     /// True once a task has needed the image.
     pub was_needed: bool,
     /// Time since which the image is unused; `None` while it is in use, or if that is not known yet.
@@ -144,7 +148,7 @@ pub fn next_to_remove(
     policy: &GcPolicy,
     now: WallTime,
 ) -> Option<(String, Reason)> {
-    let is_removable = |usage: &Usage| usage.was_needed && (usage.is_pulled || policy.removes_loaded);
+    let is_removable = |usage: &Usage| usage.was_needed && (usage.is_pulled || usage.is_built || policy.removes_loaded);
     let idle = images.iter().filter(|(_, usage)| is_removable(usage));
     let (since, id) = idle.filter_map(|(id, usage)| Some((usage.idle_since?, id))).min()?;
     let unused = now.since(since);
@@ -173,7 +177,7 @@ mod tests {
 
     /// Returns a pulled image that a task used until the given hour.
     fn pulled(hours: u64) -> Usage {
-        Usage { is_pulled: true, was_needed: true, idle_since: Some(at(hours)) }
+        Usage { is_pulled: true, is_built: false, was_needed: true, idle_since: Some(at(hours)) }
     }
 
     #[test]
@@ -197,6 +201,13 @@ mod tests {
             ("without room, and without that limit", vec![pulled(1)], LITTLE, for_ever, Some((0, short))),
             ("turned off", vec![pulled(1), loaded.clone()], LITTLE, off, None),
             ("pulled by hand and never needed", vec![by_hand], LITTLE, all, None),
+            (
+                "built",
+                vec![Usage { is_built: true, ..loaded.clone() }],
+                LITTLE,
+                RULES,
+                Some((0, Reason::Unused(HOUR * 10))),
+            ),
             ("from an archive", vec![loaded.clone()], LITTLE, RULES, None),
             ("from an archive, if that is set", vec![loaded], MUCH, all, Some((0, Reason::Unused(HOUR * 10)))),
             ("of an earlier version", vec![Usage::default()], LITTLE, all, None),

@@ -1,15 +1,29 @@
 //! Pulls a task's image. If the service has pinned its tag to an image ID, only that image is accepted.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
+use async_trait::async_trait;
 use shoal_containers::driver::secrets::FileError;
 use shoal_containers::driver::{DriverError, PullProgress};
+use shoal_containers::moves::TarStream;
 use shoal_control::task::{ContainerPlan, DriverReport};
 use shoal_protocol::TaskId;
-use shoal_protocol::image::Reference;
+use shoal_protocol::image::{Reference, is_built};
 use shoal_protocol::spec::ContainerSpec;
+use tokio_util::io::StreamReader;
 
 use super::{PULL_POLL_INTERVAL, Shared, with_timeout};
+
+/// Timeout for downloading and storing a built image, as for a pull.
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
+/// The source of the images that `shoal stack deploy` has built, which no registry has.
+#[async_trait]
+pub trait BuiltImages: Send + Sync {
+    /// Returns the image of a task as an archive, or why it is not available.
+    async fn download(&self, task: TaskId) -> Result<TarStream, String>;
+}
 
 impl Shared {
     /// Pulls the image of a task unless the node has it. Returns the name by which the driver finds it.
@@ -21,7 +35,8 @@ impl Shared {
         if !with_timeout(self.timeouts.start, "look for the image", self.driver.has_image(image)).await? {
             self.pull(plan.task, image).await?;
         }
-        if plan.spec.image_ids().is_empty() {
+        // The tag of a built image pins it, also on a node whose engine computes IDs differently.
+        if plan.spec.image_ids().is_empty() || is_built(image) {
             return Ok(image.to_owned());
         }
         let mismatch = format!(
@@ -47,11 +62,30 @@ impl Shared {
         Ok(images.pop().map(|image| image.id))
     }
 
+    async fn download_built(&self, task: TaskId, image: &str) -> Result<(), DriverError> {
+        let failed = |cause: &str| {
+            DriverError::Refused(format!(
+                "failed to get the built image {image} from a manager: {cause}; run 'shoal stack deploy --build'"
+            ))
+        };
+        let source = self.built_images.as_ref().ok_or_else(|| failed("this node has none"))?.lock().await;
+        if !self.driver.has_image(image).await? {
+            let archive = source.download(task).await.map_err(|cause| failed(&cause))?;
+            self.driver.load_image(&mut StreamReader::new(archive)).await?;
+        }
+        Ok(())
+    }
+
     /// The driver limits the time of a pull. No permit is held meanwhile, so that a slow pull does not delay tasks
     /// whose images are there.
     async fn pull(&self, task: TaskId, image: &str) -> Result<(), FileError> {
         let unwanted = self.lock().workers.get(&task).map(|worker| worker.unwanted.clone()).unwrap_or_default();
         let pull = async {
+            if is_built(image) {
+                return Ok(
+                    with_timeout(DOWNLOAD_TIMEOUT, "download the image", self.download_built(task, image)).await?
+                );
+            }
             let auth = self.files.credentials(task).await?;
             let progress = PullProgress::default();
             tokio::select! {

@@ -34,7 +34,7 @@ impl Fixture {
     fn with_timeouts(driver: FakeDriver, timeouts: Timeouts) -> Self {
         let (sender, reports) = mpsc::channel(1);
         let files = TaskFiles::new(test_node().id, Arc::new(StaticFiles::default()));
-        let agent = Agent::spawn_with(Arc::new(driver.clone()), files, None, Arc::default(), sender, timeouts);
+        let agent = Agent::spawn_with(Arc::new(driver.clone()), files, None, None, Arc::default(), sender, timeouts);
         Self { node: test_node(), driver, agent, reports }
     }
 
@@ -345,7 +345,7 @@ async fn a_task_whose_secret_is_withheld_is_not_prepared() {
         let driver = FakeDriver::new("test-node", Capacity { nano_cpus: 1, memory_bytes: 1 });
         let (sender, reports) = mpsc::channel(1);
         let files = TaskFiles::new(test_node().id, Arc::new(Withholding(withheld)));
-        let agent = Agent::spawn(Arc::new(driver.clone()), files, None, Arc::default(), sender);
+        let agent = Agent::spawn(Arc::new(driver.clone()), files, None, None, Arc::default(), sender);
         let mut fixture = Fixture { node: test_node(), driver, agent, reports };
         let mut plan = fixture.plan(TaskId(1), "fake/web");
         plan.files = vec![PlannedFile {

@@ -26,6 +26,7 @@ use shoal_protocol::value::{ClusterObject, NodeStatus, Value};
 use shoal_protocol::{ClusterId, NodeId, TaskId, WallTime};
 use tokio::sync::{mpsc, watch};
 
+use super::built_images::FromManagers;
 use super::command::MembershipError;
 use super::keys::fetcher;
 use super::keys::renewal::Renewer;
@@ -254,7 +255,8 @@ impl Daemon {
         let sources = || Arc::new(TransportSources(transport.clone()));
         let moves = driver.volumes().map(|volumes| Moves::open(node, &self.config.data_dir, volumes, sources()));
         let moves = moves.transpose().context("failed to read the pending volume moves")?;
-        Ok((Agent::spawn(driver.clone(), files, moves.clone(), tracker, reports), moves))
+        let built_images = Arc::new(FromManagers(self.event_loop.clone()));
+        Ok((Agent::spawn(driver.clone(), files, moves.clone(), Some(built_images), tracker, reports), moves))
     }
 
     async fn store_driver_choice(&mut self, chosen: &str) -> anyhow::Result<()> {

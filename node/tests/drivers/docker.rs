@@ -241,7 +241,7 @@ async fn an_end_is_seen_across_a_restart_of_the_engine() -> anyhow::Result<()> {
 
     let (sender, mut reports) = mpsc::channel(8);
     let files = TaskFiles::new(node.id, Arc::new(StaticFiles::default()));
-    let agent = Agent::spawn(driver, files, None, Arc::default(), sender);
+    let agent = Agent::spawn(driver, files, None, None, Arc::default(), sender);
     agent.call(task, DriverCall::Prepare(Box::new(plan)));
     agent.call(task, DriverCall::Start(task));
     let mut next =

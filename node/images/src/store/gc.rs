@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_control::images::{DiskSpace, GcPolicy, Reason, Usage, mark_needed, next_to_remove};
 use shoal_protocol::WallTime;
+use shoal_protocol::image::is_built;
 
 use super::{ChangeGuard, ContainerUsage, ImageStore, UnusedLayers};
 use crate::error::ImageError;
@@ -30,7 +31,10 @@ impl ImageStore {
         let mut index = self.index().clone();
         let wanted = wanted.iter().filter_map(|reference| index.find(reference));
         let needed: BTreeSet<String> = in_use.images.keys().cloned().chain(wanted).collect();
-        let usage = |(id, record): (&String, &super::Record)| (id.clone(), record.usage.clone());
+        let usage = |(id, record): (&String, &super::Record)| {
+            let is_built = !record.references.is_empty() && record.references.iter().all(|tag| is_built(tag));
+            (id.clone(), Usage { is_built, ..record.usage.clone() })
+        };
         let mut images: BTreeMap<String, Usage> = index.images.iter().map(usage).collect();
         mark_needed(&mut images, &needed, now);
         let next = next_to_remove(&images, self.disk_space(), rules, now);

@@ -60,14 +60,7 @@ pub(crate) async fn load(
     let snapshot = api.backend.snapshot(SnapshotQuery { nodes: Selector::All, ..SnapshotQuery::default() }).await?;
     let ready: Vec<NodeView> =
         snapshot.nodes.into_iter().filter(|node| node.id == snapshot.me || node.state == NodeState::Ready).collect();
-    let mut uploads = Vec::new();
-    let mut loads = Vec::new();
-    for node in &ready {
-        let (upload, node_chunks) = Upload::new();
-        loads.push(unless_aborted(upload.aborted.clone(), api.load_on_node(snapshot.me, node.id, node_chunks)));
-        uploads.push(upload);
-    }
-    let ((), results) = join(broadcast(chunks, uploads), join_all(loads)).await;
+    let results = api.load_on_nodes(snapshot.me, &ready, chunks).await;
     let lines = ready.iter().zip(results).flat_map(|(node, result)| match result {
         Ok(references) => references.iter().map(|reference| loaded_line(reference, Some(node.hostname()))).collect(),
         Err(error) => vec![json!({"error": format!("{}: {error}", node.hostname())})],
@@ -144,6 +137,23 @@ fn json_lines_response(lines: impl Iterator<Item = Value>) -> Response {
 }
 
 impl Api {
+    /// Streams one archive to several nodes. Returns for each the references that it has stored.
+    pub(crate) async fn load_on_nodes(
+        &self,
+        me: NodeId,
+        nodes: &[NodeView],
+        chunks: Chunks,
+    ) -> Vec<Result<Vec<String>, ApiError>> {
+        let mut uploads = Vec::new();
+        let mut loads = Vec::new();
+        for node in nodes {
+            let (upload, node_chunks) = Upload::new();
+            loads.push(unless_aborted(upload.aborted.clone(), self.load_on_node(me, node.id, node_chunks)));
+            uploads.push(upload);
+        }
+        join(broadcast(chunks, uploads), join_all(loads)).await.1
+    }
+
     async fn load_locally(&self, chunks: Chunks) -> Result<Vec<String>, ApiError> {
         let references = self.backend.load_image(Box::new(StreamReader::new(chunks))).await?;
         for reference in &references {

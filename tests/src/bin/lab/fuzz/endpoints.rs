@@ -93,7 +93,7 @@ const fn engine(method: &'static str, path: &'static str, draw: fn(&mut StdRng) 
 }
 
 /// All endpoints. A test compares them with the daemon's routes.
-pub const ENDPOINTS: [Endpoint; 128] = [
+pub const ENDPOINTS: [Endpoint; 130] = [
     node("GET", "/", |_| plain(NO_NAMES)),
     node("GET", "/shoal/page", |_| plain(NO_NAMES)),
     node("GET", "/_ping", |_| plain(NO_NAMES)),
@@ -117,6 +117,8 @@ pub const ENDPOINTS: [Endpoint; 128] = [
         ..plain(VOLUMES)
     }),
     node("POST", "/shoal/volumes/{name}/move", |_| body(VOLUMES, json!({"To": "self", "From": "a"}))),
+    node("POST", "/shoal/images/distribute", |_| query(NO_NAMES, vec![("image", json!("a:shoal-0123456789ab"))])),
+    Endpoint { method: "GET", ..peers("/tasks/{id}/image", |_| plain(&["<task>", "a"])) },
     node("GET", "/shoal/tagged", |_| query(NO_NAMES, vec![("tag", json!("a:1")), ("service", json!("<service>"))])),
     node("GET", "/shoal/services/{name}/image", |_| query(SERVICES, Vec::new())),
     node("POST", "/shoal/services/{name}/move", |_| body(SERVICES, json!({"To": "self"}))),

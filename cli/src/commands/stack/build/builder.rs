@@ -1,0 +1,183 @@
+//! Runs the user's `docker`, `podman` or `buildah` to build an image and save it as an archive.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+use std::{env, fmt, io};
+
+use shoal_compose::Build;
+use shoal_protocol::image::Reference;
+use tokio::process::Command;
+
+use crate::error::CliError;
+
+/// The environment variable that chooses the builder.
+const BUILDER_VARIABLE: &str = "SHOAL_BUILDER";
+/// Timeout for a builder to print its version. A build has none, as the user watches it.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A program that builds images.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Builder {
+    /// Docker's client with the engine that its environment names.
+    Docker,
+    /// Docker's client without `DOCKER_HOST`, for users whose `DOCKER_HOST` leads to shoal.
+    LocalDocker,
+    Podman,
+    Buildah,
+}
+
+impl fmt::Display for Builder {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::Docker | Self::LocalDocker => "docker",
+            Self::Podman => "podman",
+            Self::Buildah => "buildah",
+        })
+    }
+}
+
+impl Builder {
+    /// Returns the first builder that works, or the one that the user has chosen.
+    pub(super) async fn find() -> Result<Self, CliError> {
+        let chosen = env::var(BUILDER_VARIABLE).unwrap_or_default();
+        for builder in [Self::Docker, Self::LocalDocker, Self::Podman, Self::Buildah] {
+            if (chosen.is_empty() || chosen == builder.to_string()) && builder.works().await {
+                return Ok(builder);
+            }
+        }
+        let cause = match &*chosen {
+            "" => "no builder works on this machine".to_owned(),
+            chosen => format!("{BUILDER_VARIABLE} is '{chosen}', which is not a working builder"),
+        };
+        Err(CliError::Failed(format!(
+            "failed to build: {cause}; install podman, buildah, or docker with a running engine"
+        )))
+    }
+
+    async fn works(self) -> bool {
+        let mut command = self.command();
+        command.arg("version");
+        if self.is_docker() {
+            command.args(["--format", "{{json .Server}}"]);
+        }
+        let Ok(Ok(output)) = tokio::time::timeout(PROBE_TIMEOUT, command.output()).await else { return false };
+        let server: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        output.status.success() && server["Platform"]["Name"] != "shoal"
+    }
+
+    /// Builds an image under the name `tag`, and returns a temporary file in the format of `docker save`.
+    pub(super) async fn build(self, build: &Build, tag: &str, platform: Option<&str>) -> Result<File, String> {
+        let no_file = |error: io::Error| format!("a temporary file failed: {error}; set TMPDIR to another directory");
+        let scratch = tempfile::tempdir().map_err(no_file)?;
+        let id_file = scratch.path().join("id");
+        let mut command = self.command();
+        command.args(self.arguments(build, tag, platform)).arg("--iidfile").arg(&id_file);
+        if let Some(text) = &build.dockerfile_inline {
+            let dockerfile = scratch.path().join("Dockerfile");
+            fs::write(&dockerfile, text).map_err(no_file)?;
+            command.arg("--file").arg(dockerfile);
+        }
+        self.run(command.envs(&build.secret_variables).args(["--", &build.context])).await?;
+
+        let archive = scratch.path().join("image.tar");
+        let mut command = self.command();
+        let id = fs::read_to_string(id_file).map_err(no_file)?;
+        let id = id.trim().trim_start_matches("sha256:");
+        match self {
+            // With containerd's store, the ID that a build reports need not be one that `save` knows.
+            Self::Docker | Self::LocalDocker => {
+                let tagged = Reference::parse(tag).and_then(|tag| tag.with_default_tag().tagged());
+                command.args(["save", "--output"]).arg(&archive).arg(tagged.as_deref().unwrap_or(id))
+            }
+            Self::Podman => command.args(["save", "--quiet", "--output"]).arg(&archive).arg(id),
+            Self::Buildah => command.args(["push", "--quiet", id, &format!("docker-archive:{}", archive.display())]),
+        };
+        self.run(&mut command).await?;
+        File::open(archive).map_err(no_file)
+    }
+
+    /// Returns the arguments for the keys of a `build` section, without the context.
+    fn arguments(self, build: &Build, tag: &str, platform: Option<&str>) -> Vec<String> {
+        let mut arguments = vec!["build".to_owned(), format!("--tag={tag}")];
+        if !self.is_docker() {
+            // The OCI format would drop HEALTHCHECK, and without cached layers each build would have a new ID.
+            arguments.extend(["--format=docker", "--layers"].map(str::to_owned));
+        }
+        // Builders look for the file in the working directory, unless the context is a URL.
+        let context = Path::new(&build.context);
+        let dockerfile = build.dockerfile.as_ref().map(|file| match context.is_absolute() {
+            true => context.join(file).display().to_string(),
+            false => file.clone(),
+        });
+        for (flag, values) in [
+            ("file", dockerfile.as_slice()),
+            ("target", build.target.as_slice()),
+            ("network", build.network.as_slice()),
+            ("platform", platform.map(str::to_owned).as_slice()),
+            ("tag", &build.tags),
+            ("cache-from", &build.cache_from),
+            ("add-host", &build.extra_hosts),
+            ("ssh", &build.ssh),
+            ("secret", &build.secrets),
+        ] {
+            arguments.extend(values.iter().map(|value| format!("--{flag}={value}")));
+        }
+        for (flag, pairs) in
+            [("build-arg", &build.args), ("label", &build.labels), ("build-context", &build.additional_contexts)]
+        {
+            arguments.extend(pairs.iter().map(|(name, value)| format!("--{flag}={name}={value}")));
+        }
+        arguments.extend(build.no_cache.then(|| "--no-cache".to_owned()));
+        arguments.extend(build.pull.then(|| if self.is_docker() { "--pull" } else { "--pull=always" }.to_owned()));
+        arguments
+    }
+
+    fn is_docker(self) -> bool {
+        matches!(self, Self::Docker | Self::LocalDocker)
+    }
+
+    fn command(self) -> Command {
+        let mut command = Command::new(self.to_string());
+        command.stdin(Stdio::null()).kill_on_drop(true);
+        if self == Self::LocalDocker {
+            command.env_remove("DOCKER_HOST").env_remove("DOCKER_TLS_VERIFY");
+        }
+        command
+    }
+
+    /// Runs a command with its output on standard error, as standard output is for the deployment's result.
+    async fn run(self, command: &mut Command) -> Result<(), String> {
+        match command.stdout(io::stderr()).status().await {
+            Ok(status) if status.success() => Ok(()),
+            Ok(status) => Err(format!("{self} ended with {status}; see its output above")),
+            Err(error) => Err(format!("{self} did not start: {error}")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_of_a_build_section_become_flags() {
+        let mut build = Build {
+            context: "/src".to_owned(),
+            dockerfile: Some("ci/Dockerfile".to_owned()),
+            args: [("A".to_owned(), "-1".to_owned())].into(),
+            pull: true,
+            ..Build::default()
+        };
+        assert_eq!(
+            Builder::Docker.arguments(&build, "app", Some("linux/amd64")).join(" "),
+            "build --tag=app --file=/src/ci/Dockerfile --platform=linux/amd64 --build-arg=A=-1 --pull"
+        );
+        build.context = "https://example.com/app.git".to_owned();
+        assert_eq!(
+            Builder::Buildah.arguments(&build, "app", None).join(" "),
+            "build --tag=app --format=docker --layers --file=ci/Dockerfile --build-arg=A=-1 --pull=always"
+        );
+    }
+}

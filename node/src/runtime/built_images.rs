@@ -1,0 +1,62 @@
+//! Downloads the built image of a task from a manager.
+//!
+//! Workers are not asked: an archive names its own tags, so its sender could replace any image of this node.
+
+use std::io;
+
+use async_trait::async_trait;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::header;
+use futures::{StreamExt, TryStreamExt};
+use shoal_api::{ApiError, read_error_message};
+use shoal_containers::moves::TarStream;
+use shoal_control::view::Health;
+use shoal_protocol::token::Role;
+use shoal_protocol::{NodeId, TaskId};
+
+use super::command::LoopHandle;
+use super::peer_api::call_peer;
+use crate::agent::BuiltImages;
+
+pub(super) struct FromManagers(pub(super) LoopHandle);
+
+#[async_trait]
+impl BuiltImages for FromManagers {
+    async fn download(&self, task: TaskId) -> Result<TarStream, String> {
+        let mut cause = "no other manager is reachable".to_owned();
+        for manager in self.managers().await {
+            match self.request(manager, task).await {
+                Ok(archive) => return Ok(archive),
+                Err(error) => cause = error.message,
+            }
+        }
+        Err(cause)
+    }
+}
+
+impl FromManagers {
+    async fn managers(&self) -> Vec<NodeId> {
+        let managers = self.0.read_control(|control, _| {
+            let control = control?;
+            let managers =
+                control.store().nodes().filter(|(_, _, spec)| spec.role == Role::Manager).map(|(node, ..)| node);
+            Some(
+                managers
+                    .filter(|node| *node != control.me() && control.nodes().health(*node) == Health::Alive)
+                    .collect(),
+            )
+        });
+        managers.await.ok().flatten().unwrap_or_default()
+    }
+
+    async fn request(&self, manager: NodeId, task: TaskId) -> Result<TarStream, ApiError> {
+        let transport = self.0.read_member(|member| Ok(member.shells().transport)).await?;
+        let request = Request::get(format!("/tasks/{task}/image")).header(header::HOST, "shoal").body(Body::empty());
+        let response = call_peer(&transport, manager, request.expect("an ID is valid in a path")).await?;
+        if !response.status().is_success() {
+            return Err(ApiError::new(response.status(), read_error_message(response).await));
+        }
+        Ok(response.into_body().into_data_stream().map_err(io::Error::other).boxed())
+    }
+}

@@ -3,6 +3,7 @@
 
 mod apply;
 mod binds;
+mod build;
 mod cluster;
 mod config;
 mod deploy;

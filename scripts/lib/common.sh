@@ -32,6 +32,32 @@ need_venv() {
   python3 -c 'import ensurepip' 2>/dev/null || install_package "Python with venv" python3-venv
 }
 
+# Installs Docker's newest client and Compose into target/compat-client: conda-forge's with micromamba, else Debian's.
+need_newest_client() {
+  local client=target/compat-client mirror apt package
+  if [ ! -x "$client/usr/bin/docker-compose" ] && command -v micromamba >/dev/null; then
+    printf '\n!!! installing the newest client of Docker from conda-forge into %s\n' "$client" >&2
+    rm -rf "$client"
+    micromamba create --quiet --yes --prefix "$PWD/$client/usr" --channel conda-forge docker-cli docker-compose >&2
+  fi
+  # The client of Debian's development release, in a list of packages of its own: nothing of that release is installed.
+  if [ ! -x "$client/usr/bin/docker-compose" ]; then
+    printf '\n!!! downloading the newest client of Docker into %s\n' "$client" >&2
+    rm -rf "$client"
+    mkdir -p "$client"/apt/{lists,cache/archives}/partial
+    mirror=$(apt-cache policy | grep -oE 'https?://[^ ]+/debian ' | head -n 1) || true
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] ${mirror:-https://deb.debian.org/debian} sid main" >"$client/apt/sources.list"
+    apt=(apt-get --quiet --quiet -o "Dir::Etc::SourceList=$PWD/$client/apt/sources.list" -o Dir::Etc::SourceParts=-
+      -o "Dir::State::Lists=$PWD/$client/apt/lists" -o "Dir::Cache=$PWD/$client/apt/cache" -o APT::Sandbox::User=root)
+    (cd "$client/apt" && "${apt[@]}" update && "${apt[@]}" download docker-cli docker-compose) >&2
+    for package in "$client"/apt/*.deb; do
+      dpkg-deb --extract "$package" "$client"
+    done
+    ln -sf ../libexec/docker/cli-plugins/docker-compose "$client/usr/bin/docker-compose"
+    rm -rf "$client/apt"
+  fi
+}
+
 # Prints the directory in which Cargo puts the programs of the profile SHOAL_PROFILE.
 bin_dir() {
   local profile=${SHOAL_PROFILE:-dev}

@@ -284,6 +284,16 @@ run_clients-embedded() {
   SHOAL_COMPAT_WHOLE=1 compare --driver embedded 9-swarm tests
 }
 
+part compose 2 "'stack config' beside 'docker compose config', over our own files and generated ones" \
+  cli/compose protocol/src/words.rs tests/{compose,stacks}
+run_compose() {
+  need_newest_client
+  /usr/bin/python3 -c 'import yaml' 2>/dev/null || install_package PyYAML python3-yaml
+  stage build compile --bin shoal
+  stage 'beside Compose' /usr/bin/python3 tests/compose/compare.py --seed "${SHOAL_SEED:-1}" \
+    "$(bin_dir)/shoal" target/compat-client/usr/bin/docker-compose
+}
+
 part stacks 25 '50 stack files beside Swarm' cli/compose tests/stacks tests/compat/stacks.py
 run_stacks() {
   SHOAL_COMPAT_WHOLE=1 compare 9-swarm stacks

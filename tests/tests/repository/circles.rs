@@ -1,4 +1,4 @@
-//! Refuses new circles of imports between the modules of a package. The compiler refuses those between packages.
+//! Refuses circles of imports between the modules of a package. The compiler refuses those between packages.
 //!
 //! Arrows between a module and its own parent do not count: a parent puts its parts together, and they use what they
 //! share.
@@ -11,9 +11,6 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use regex::Regex;
-
-/// The circles that there are. Most are a type and its neighbour. One that is gone has to be removed here.
-const KNOWN: [&str; 2] = ["cli/compose/src: convert order", "cli/compose/src: load refer"];
 
 /// A module as the names from the root of its package.
 type Module = Vec<String>;
@@ -184,10 +181,7 @@ fn no_module_uses_one_that_uses_it() {
         circles(&arrows(&modules)).into_iter().map(move |circle| format!("{package}: {circle}"))
     });
     let found: BTreeSet<String> = found.collect();
-    let known: BTreeSet<String> = KNOWN.map(str::to_owned).into();
-    let new: Vec<&String> = found.difference(&known).collect();
-    let gone: Vec<&String> = known.difference(&found).collect();
-    assert!(new.is_empty() && gone.is_empty(), "new circles: {new:#?}\nin KNOWN, but gone or changed: {gone:#?}");
+    assert!(found.is_empty(), "modules import each other in a circle: {found:#?}");
 }
 
 #[test]

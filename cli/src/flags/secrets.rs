@@ -13,6 +13,9 @@ use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
 
+/// The label of a secret or config that a stack made after an edit, with the name of the first version.
+pub(crate) const VERSION_OF_LABEL: &str = "shoal.stack.version-of";
+
 /// A secret or config that a service gets as a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FileFlag {
@@ -102,6 +105,12 @@ pub(crate) async fn resolve(client: &Client, kind: Kind, flags: &[FileFlag]) -> 
     }
     let filters: Vec<Filter> = flags.iter().map(|flag| Filter::new("name", &flag.source)).collect();
     let known: Vec<File> = client.get(&format!("/{name}s?{}", query(&filters))).await?;
+    for FileFlag { source, .. } in flags {
+        let versions = known.iter().filter(|file| file.spec.labels.get(VERSION_OF_LABEL) == Some(source));
+        if let Some(newest) = versions.max_by_key(|file| file.version.index) {
+            eprintln!("{name} {source} was edited in its stack; name {} to get its newest version", newest.spec.name);
+        }
+    }
     flags.iter().map(|flag| find(kind, flag, &known)).collect()
 }
 

@@ -42,8 +42,8 @@ impl Node {
     /// Returns true if a placement constraint holds for the node.
     pub fn satisfies(&self, constraint: &Constraint) -> bool {
         let Description { hostname, platform, engine, .. } = &self.description;
-        constraint.holds_for(match &constraint.key {
-            ConstraintKey::Ip => return constraint.holds_for_ip(self.status.addr.parse().ok()),
+        constraint.matches(match &constraint.key {
+            ConstraintKey::Ip => return constraint.matches_ip(self.status.addr.parse().ok()),
             ConstraintKey::NodeId => &self.id,
             ConstraintKey::Hostname => hostname,
             ConstraintKey::Role if self.spec.role == Role::Manager => "manager",

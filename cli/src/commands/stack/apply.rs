@@ -10,6 +10,7 @@ use shoal_protocol::docker_api::{Created, File, FileBody, NetworkCreated, Servic
 use shoal_protocol::units::Nanos;
 
 use super::binds::{NewStorage, local};
+use super::build::Images;
 use super::cluster::Cluster;
 use super::plan::{self, Action, Plan, RecordChange, Removal, ServiceStep, versions};
 use super::{failure, history, rm, wait};
@@ -32,7 +33,7 @@ pub(super) struct ApplyArgs {
     pub(super) dry_run: bool,
     /// Suppress progress output
     #[arg(short, long)]
-    pub(super) quiet: bool,
+    quiet: bool,
     /// Fail if the services have not converged in this time (e.g. 90s or 5m; 0 for no limit)
     #[arg(long, value_parser = duration, default_value = "0", value_name = "DURATION")]
     timeout: Duration,
@@ -62,15 +63,16 @@ type NewIds<'a> = BTreeMap<(Kind, &'a str), String>;
 
 impl Executor<'_> {
     /// Carries out the plan. After a failure or an interruption, the changes so far stay and nothing is pruned.
-    pub(super) async fn run(&self) -> Result<(), CliError> {
+    pub(super) async fn run(&self, images: Images) -> Result<(), CliError> {
         warn(&self.plan.warnings);
-        let lines = self.plan.describe();
+        let lines = [images.describe(), self.plan.describe()].concat();
         if lines.is_empty() {
             say("nothing to change")?;
         }
         if self.args.dry_run {
             return lines.iter().try_for_each(|line| say(line));
         }
+        images.send(self.client).await?;
         if let RecordChange::Replace(record) = &self.plan.record {
             if let Some(record) = record {
                 self.create_file(Kind::Config, record).await?;

@@ -1,6 +1,7 @@
 //! The command `shoal stack deploy`: reads the Compose files and the cluster, makes a plan, and carries it out.
 
 use shoal_compose::Stack;
+use shoal_protocol::docker_api::Service;
 
 use super::apply::{ApplyArgs, Executor};
 use super::cluster::{self, Cluster};
@@ -8,9 +9,10 @@ use super::files::FileArgs;
 use super::images::{self, ResolveImage};
 use super::plan::deployment;
 use super::plan::versions::{self, Versions};
-use super::{binds, stack_name};
+use super::{binds, build, of_stack, stack_name};
 use crate::client::Client;
 use crate::error::CliError;
+use crate::filter::query;
 
 /// Flags of `stack deploy`.
 #[derive(Debug, clap::Args)]
@@ -19,6 +21,9 @@ pub(crate) struct DeployArgs {
     files: FileArgs,
     #[command(flatten)]
     apply: ApplyArgs,
+    /// Build the images of services with a 'build' section, and send them to the nodes
+    #[arg(long)]
+    build: bool,
     /// Prune services that are no longer referenced
     #[arg(long)]
     prune: bool,
@@ -33,8 +38,12 @@ pub(crate) struct DeployArgs {
 /// Creates or updates the objects of a stack.
 pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliError> {
     let mut stack = args.files.load_stack(args.stack.as_deref())?;
-    let mut cluster = Cluster::read(client, &stack.name).await?;
+    let running: Vec<Service> = client.get(&format!("/services?{}", query(&[of_stack(&stack.name)]))).await?;
+    let mode = build::Mode { rebuild: args.build, dry_run: args.apply.dry_run };
+    let built = build::prepare(client, &mut stack, &running, mode).await?;
 
+    // A build takes minutes, so the snapshot is read after it.
+    let mut cluster = Cluster::read(client, &stack.name).await?;
     let sources = binds::read_sources(&stack);
     cluster.read_storage(client, &binds::host_paths(&stack, &sources, &cluster)).await?;
     let binds = binds::translate(&mut stack, &sources, &cluster).map_err(CliError::Failed)?;
@@ -47,7 +56,7 @@ pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliErro
     }
 
     let plan = deployment::plan(stack, binds, args.prune, &cluster).map_err(CliError::Failed)?;
-    Executor { client, args: &args.apply, plan: &plan, cluster: &cluster }.run().await
+    Executor { client, args: &args.apply, plan: &plan, cluster: &cluster }.run(built).await
 }
 
 /// Finds the stored versions of secrets and configs that have the data of the stack's files.

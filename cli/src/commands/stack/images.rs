@@ -5,6 +5,7 @@ use shoal_compose::IMAGE_LABEL;
 use shoal_protocol::docker_api::Service;
 use shoal_protocol::spec::ServiceSpec;
 
+use super::build::is_built;
 use crate::client::Client;
 use crate::commands::service::warn;
 use crate::error::CliError;
@@ -28,10 +29,13 @@ pub(super) async fn pin(
     with_registry_auth: bool,
 ) -> Result<bool, CliError> {
     let named = spec.task_template.container_spec.image.clone();
+    if is_built(&named) {
+        return Ok(false);
+    }
     let flags = RegistryArgs { with_registry_auth, no_resolve_image: when == ResolveImage::Never };
     let auth = registry::header(&named, flags).await?;
     let same = running.filter(|running| running.spec.labels.get(IMAGE_LABEL) == Some(&named));
-    let mut kept = same.map(|running| &running.spec.task_template);
+    let mut kept = same.map(|running| &running.spec.task_template).filter(|old| !is_built(&old.container_spec.image));
     if kept.is_none() || when == ResolveImage::Always {
         let unpinned = registry::pin(client, &mut spec.task_template, flags, auth.as_deref()).await?;
         // A registry that does not answer is no reason to replace tasks.

@@ -14,9 +14,8 @@ use super::{Plan, Removal};
 use crate::commands::stack::binds::SOURCE_LABEL;
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::{belongs, suffixed_name};
+use crate::flags::secrets::VERSION_OF_LABEL;
 
-/// The label of a later version, with the name of the first one.
-const VERSION_OF_LABEL: &str = "shoal.stack.version-of";
 /// Stands for the ID of an object that does not exist yet.
 const PLACEHOLDER_ID: &str = "0";
 

@@ -48,33 +48,33 @@ struct Progress {
 
 /// The change that the user requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Asked {
+pub(crate) enum Intent {
     /// An update to a new spec.
-    Forward,
+    Update,
     /// A rollback to the previous spec.
-    Back,
+    Rollback,
     /// A change that replaces no task, while an update is paused. That stays paused, so the tasks are of two versions.
-    Beside,
+    WhilePaused,
 }
 
-impl Asked {
+impl Intent {
     /// Returns what a write of `spec` asks for. `service` is as it was before.
-    pub(crate) fn by(spec: &ServiceSpec, service: &Service) -> Self {
+    pub(crate) fn of_write(spec: &ServiceSpec, service: &Service) -> Self {
         let state = service.update_status.as_ref().map(|update| update.state);
         match state {
             Some(UpdateState::Paused | UpdateState::RollbackPaused) if spec.has_same_tasks(&service.spec) => {
-                Self::Beside
+                Self::WhilePaused
             }
-            _ => Self::Forward,
+            _ => Self::Update,
         }
     }
 }
 
 /// Waits until the service has converged, cannot converge, or the user interrupts, which does not stop the update. An
 /// update that was rolled back is an error, even though the service then runs well.
-pub(crate) async fn wait(client: &Client, id: &str, name: &str, asked: Asked, quiet: bool) -> Result<(), CliError> {
+pub(crate) async fn wait(client: &Client, id: &str, name: &str, intent: Intent, quiet: bool) -> Result<(), CliError> {
     let mut display = if quiet { Display::Silent } else { Display::new() };
-    let service = Changed { id: id.to_owned(), name: name.to_owned(), asked };
+    let service = Changed { id: id.to_owned(), name: name.to_owned(), intent };
     let permits = Semaphore::new(1);
     let result = tokio::select! {
         result = converge(client, &service, &permits, None, &mut display) => result,
@@ -92,7 +92,7 @@ pub(crate) async fn wait(client: &Client, id: &str, name: &str, asked: Asked, qu
 pub(crate) struct Changed {
     pub(crate) id: String,
     pub(crate) name: String,
-    pub(crate) asked: Asked,
+    pub(crate) intent: Intent,
 }
 
 /// The result of waiting for the services of a stack.
@@ -133,7 +133,7 @@ pub(crate) async fn wait_for_stack<'a>(
 /// Reads a service and the tasks that count for its change.
 pub(crate) async fn read(client: &Client, changed: &Changed) -> Result<(Service, Vec<Task>), CliError> {
     let mut filters = vec![Filter::new("service", &changed.id)];
-    if changed.asked != Asked::Beside {
+    if changed.intent != Intent::WhilePaused {
         filters.push(Filter::new("_up-to-date", "true"));
     }
     let service = client.get(&format!("/services/{}?status=true", escape(&changed.id))).await?;
@@ -194,7 +194,7 @@ struct Convergence {
 impl Convergence {
     fn observe(&mut self, changed: &Changed, service: &Service, tasks: &[Task], display: &mut Display) -> Verdict {
         let name = &changed.name;
-        let asked = changed.asked;
+        let intent = changed.intent;
         let progress = measure(service, tasks);
         let update = service.update_status.as_ref();
         let state = update.map(|update| update.state);
@@ -203,8 +203,8 @@ impl Convergence {
         let all_run = progress.running == progress.total && !is_updating;
         display.show(&progress);
         match state {
-            Some(UpdateState::Paused | UpdateState::RollbackPaused) if asked == Asked::Beside && !all_run => {}
-            Some(UpdateState::Paused | UpdateState::RollbackPaused) if asked == Asked::Beside => {
+            Some(UpdateState::Paused | UpdateState::RollbackPaused) if intent == Intent::WhilePaused && !all_run => {}
+            Some(UpdateState::Paused | UpdateState::RollbackPaused) if intent == Intent::WhilePaused => {
                 display.verify(&format!("Service {name} converged; {message}"));
                 return Verdict::Done;
             }
@@ -214,7 +214,7 @@ impl Convergence {
             Some(UpdateState::RollbackPaused) => {
                 return Verdict::Failed(format!("service rollback paused: {message}"));
             }
-            Some(UpdateState::RollbackStarted) if asked == Asked::Forward && self.rollback_reason.is_none() => {
+            Some(UpdateState::RollbackStarted) if intent == Intent::Update && self.rollback_reason.is_none() => {
                 display.verify(message);
                 self.rollback_reason = Some(message.to_owned());
             }
@@ -222,7 +222,7 @@ impl Convergence {
             Some(UpdateState::Completed | UpdateState::RollbackCompleted) if all_run && progress.total > 0 => {
                 return converged(
                     name,
-                    self.rollback_reason.take().or_else(|| rolled_back(state, asked, message)),
+                    self.rollback_reason.take().or_else(|| rolled_back(state, intent, message)),
                     display,
                 );
             }
@@ -268,8 +268,8 @@ fn monitor(service: &Service, state: Option<UpdateState>) -> Duration {
 
 /// Returns why an update was rolled back, if that is over already: without a task to replace it may be over before it
 /// was seen.
-fn rolled_back(state: Option<UpdateState>, asked: Asked, message: &str) -> Option<String> {
-    let is_unexpected = state == Some(UpdateState::RollbackCompleted) && asked == Asked::Forward;
+fn rolled_back(state: Option<UpdateState>, intent: Intent, message: &str) -> Option<String> {
+    let is_unexpected = state == Some(UpdateState::RollbackCompleted) && intent == Intent::Update;
     is_unexpected.then(|| message.strip_prefix("rollback completed: ").unwrap_or(message).to_owned())
 }
 
@@ -381,13 +381,13 @@ mod tests {
             .unwrap()
         };
         for (state, image, want) in [
-            ("paused", "a", Asked::Beside),
-            ("rollback_paused", "a", Asked::Beside),
-            ("paused", "b", Asked::Forward),
-            ("completed", "a", Asked::Forward),
+            ("paused", "a", Intent::WhilePaused),
+            ("rollback_paused", "a", Intent::WhilePaused),
+            ("paused", "b", Intent::Update),
+            ("completed", "a", Intent::Update),
         ] {
             let spec = service(state, image, 5).spec;
-            assert_eq!(Asked::by(&spec, &service(state, "a", 3)), want, "{state}, {image}");
+            assert_eq!(Intent::of_write(&spec, &service(state, "a", 3)), want, "{state}, {image}");
         }
     }
 

@@ -20,7 +20,7 @@ use crate::flags::ports::Publish;
 use crate::flags::secrets::{self, FileFlag};
 use crate::flags::service::{self, SpecArgs};
 use crate::output::print;
-use crate::progress::{self, Asked};
+use crate::progress::{self, Intent};
 use crate::registry::{self, RegistryArgs};
 
 /// Flags of `service create`.
@@ -108,7 +108,7 @@ pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliErro
     if wait.detach {
         return Ok(());
     }
-    progress::wait(client, &created.id, &created.id, Asked::Forward, wait.quiet).await
+    progress::wait(client, &created.id, &created.id, Intent::Update, wait.quiet).await
 }
 
 fn build(args: CreateArgs) -> Result<ServiceSpec, CliError> {

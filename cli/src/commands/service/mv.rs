@@ -9,7 +9,7 @@ use super::{WaitArgs, volume};
 use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::output::print;
-use crate::progress::{self, Asked};
+use crate::progress::{self, Intent};
 
 /// Flags of `service move`.
 #[derive(Debug, clap::Args)]
@@ -40,7 +40,7 @@ pub(crate) async fn run(client: &Client, args: MoveArgs) -> Result<(), CliError>
         let wait = args.wait;
         return match wait.detach {
             true => Ok(()),
-            false => progress::wait(client, &service.id, &args.service, Asked::Forward, wait.quiet).await,
+            false => progress::wait(client, &service.id, &args.service, Intent::Update, wait.quiet).await,
         };
     }
     let mut spec = service.spec.clone();
@@ -48,7 +48,7 @@ pub(crate) async fn run(client: &Client, args: MoveArgs) -> Result<(), CliError>
     spec.task_template.force_update = spec.task_template.force_update.wrapping_add(1);
     let sent = UpdateRequest {
         service: Service { spec, ..service },
-        asked: Asked::Forward,
+        intent: Intent::Update,
         auth: None,
         unpinned: None,
         resolves: false,

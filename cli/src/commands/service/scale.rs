@@ -8,7 +8,7 @@ use crate::client::{Client, escape};
 use crate::commands::service::{WaitArgs, warn, warn_of_split_volumes};
 use crate::error::CliError;
 use crate::output::print;
-use crate::progress::{self, Asked};
+use crate::progress::{self, Intent};
 
 /// Flags of `service scale`.
 #[derive(Debug, clap::Args)]
@@ -42,17 +42,17 @@ pub(crate) async fn run(client: &Client, args: ScaleArgs) -> Result<(), CliError
     let mut scaled = Vec::new();
     for scale in &args.scales {
         match scale_one(client, scale).await {
-            Ok((id, asked)) => {
+            Ok((id, intent)) => {
                 print(&format!("{} scaled to {}\n", scale.service, scale.replicas))?;
-                scaled.push((id, asked, &scale.service));
+                scaled.push((id, intent, &scale.service));
             }
             Err(error @ CliError::Unreachable { .. }) => return Err(error),
             Err(error) => failures.push(format!("{}: {error}", scale.service)),
         }
     }
     if !args.wait.detach {
-        for (id, asked, name) in scaled {
-            if let Err(error) = progress::wait(client, &id, name, asked, args.wait.quiet).await {
+        for (id, intent, name) in scaled {
+            if let Err(error) = progress::wait(client, &id, name, intent, args.wait.quiet).await {
                 failures.push(format!("{name}: {error}"));
             }
         }
@@ -61,9 +61,9 @@ pub(crate) async fn run(client: &Client, args: ScaleArgs) -> Result<(), CliError
 }
 
 /// Changes the number of tasks of a service. Returns its identifier, and what to wait for.
-async fn scale_one(client: &Client, scale: &Scale) -> Result<(String, Asked), CliError> {
+async fn scale_one(client: &Client, scale: &Scale) -> Result<(String, Intent), CliError> {
     let mut service: Service = client.get(&format!("/services/{}", escape(&scale.service))).await?;
-    let asked = Asked::by(&service.spec, &service);
+    let intent = Intent::of_write(&service.spec, &service);
     let old = service.spec.clone();
     if !service.spec.mode.scale(scale.replicas) {
         return Err(CliError::Failed("scale can only be used with replicated or replicated-job mode".to_owned()));
@@ -72,7 +72,7 @@ async fn scale_one(client: &Client, scale: &Scale) -> Result<(String, Asked), Cl
     let updated: Updated = client.post(&path, &service.spec).await?;
     warn(&updated.warnings.unwrap_or_default());
     warn_of_split_volumes(&service.spec, Some(&old));
-    Ok((service.id, asked))
+    Ok((service.id, intent))
 }
 
 #[cfg(test)]

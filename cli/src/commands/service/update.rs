@@ -17,7 +17,7 @@ use crate::flags::ports::Publish;
 use crate::flags::secrets::{self, FileFlag};
 use crate::flags::service::{self, SpecArgs};
 use crate::output::print;
-use crate::progress::{self, Asked};
+use crate::progress::{self, Intent};
 use crate::registry::{self, RegistryArgs};
 
 /// Flags of `service update`.
@@ -145,19 +145,19 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
     };
     warn_of_split_volumes(&spec, Some(&service.spec));
     let resolves = args.image.is_some() && !args.registry.no_resolve_image;
-    let asked = match Asked::by(&spec, &service) {
-        _ if args.rollback => Asked::Back,
-        Asked::Beside if resolves && registry::has_new_image(client, &service.id).await? => Asked::Forward,
-        asked => asked,
+    let intent = match Intent::of_write(&spec, &service) {
+        _ if args.rollback => Intent::Rollback,
+        Intent::WhilePaused if resolves && registry::has_new_image(client, &service.id).await? => Intent::Update,
+        intent => intent,
     };
-    let sent = UpdateRequest { service: Service { spec, ..service }, asked, auth, unpinned, resolves };
+    let sent = UpdateRequest { service: Service { spec, ..service }, intent, auth, unpinned, resolves };
     send(client, sent, &args.service, args.wait).await
 }
 
 /// Restores a service's previous spec and waits until the service has converged.
 pub(crate) async fn run_rollback(client: &Client, args: SingleServiceArgs) -> Result<(), CliError> {
     let service = read(client, &args.service).await?;
-    let sent = UpdateRequest { service, asked: Asked::Back, auth: None, unpinned: None, resolves: false };
+    let sent = UpdateRequest { service, intent: Intent::Rollback, auth: None, unpinned: None, resolves: false };
     send(client, sent, &args.service, args.wait).await
 }
 
@@ -168,7 +168,7 @@ pub(crate) async fn run_restart(client: &Client, args: SingleServiceArgs) -> Res
     template.force_update = template.force_update.wrapping_add(1);
     send(
         client,
-        UpdateRequest { service, asked: Asked::Forward, auth: None, unpinned: None, resolves: false },
+        UpdateRequest { service, intent: Intent::Update, auth: None, unpinned: None, resolves: false },
         &args.service,
         args.wait,
     )
@@ -183,7 +183,7 @@ pub(super) async fn read(client: &Client, name: &str) -> Result<Service, CliErro
 pub(super) struct UpdateRequest {
     /// The service as it was read, with its new spec.
     pub(super) service: Service,
-    pub(super) asked: Asked,
+    pub(super) intent: Intent,
     /// Credentials for the image's registry that replace those of the service; `None` keeps them.
     pub(super) auth: Option<String>,
     /// Warning about an image that could not be pinned by its digest.
@@ -193,19 +193,19 @@ pub(super) struct UpdateRequest {
 }
 
 pub(super) async fn send(client: &Client, sent: UpdateRequest, name: &str, wait: WaitArgs) -> Result<(), CliError> {
-    let UpdateRequest { service, asked, auth, unpinned, resolves } = sent;
+    let UpdateRequest { service, intent, auth, unpinned, resolves } = sent;
     let id = &service.id;
-    let query = match (asked, &auth) {
-        (Asked::Back, _) => "&rollback=previous",
-        (Asked::Forward | Asked::Beside, None) => "&registryAuthFrom=spec",
-        (Asked::Forward | Asked::Beside, Some(_)) => "",
+    let query = match (intent, &auth) {
+        (Intent::Rollback, _) => "&rollback=previous",
+        (Intent::Update | Intent::WhilePaused, None) => "&registryAuthFrom=spec",
+        (Intent::Update | Intent::WhilePaused, Some(_)) => "",
     };
     let path =
         format!("/services/{}/update?version={}&resolveImage={resolves}{query}", escape(id), service.version.index);
     let updated: Updated = client.post_as(auth.as_deref(), &path, &service.spec).await?;
     warn(&unpinned.iter().map(ToString::to_string).chain(updated.warnings.into_iter().flatten()).collect::<Vec<_>>());
     print(&format!("{name}\n"))?;
-    if wait.detach { Ok(()) } else { progress::wait(client, id, name, asked, wait.quiet).await }
+    if wait.detach { Ok(()) } else { progress::wait(client, id, name, intent, wait.quiet).await }
 }
 
 fn change(spec: &mut ServiceSpec, args: &UpdateArgs) -> Result<(), CliError> {

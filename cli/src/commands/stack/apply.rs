@@ -18,7 +18,7 @@ use crate::client::{Client, escape};
 use crate::commands::service::warn;
 use crate::error::CliError;
 use crate::output::print;
-use crate::progress::{self, Asked, Changed, Watchdog};
+use crate::progress::{self, Changed, Intent, Watchdog};
 use crate::registry::{self, RegistryArgs};
 use crate::table::printable;
 
@@ -183,7 +183,7 @@ impl Executor<'_> {
             let created: Result<Created, _> = self.client.post_as(auth.as_deref(), "/services/create", &spec).await;
             let created = created.map_err(failed("create service", &name))?;
             warn(&created.warnings);
-            return Ok(Changed { id: created.id, name, asked: Asked::Forward });
+            return Ok(Changed { id: created.id, name, intent: Intent::Update });
         };
         let id = running.id.clone();
         if step.action != Action::Keep {
@@ -206,7 +206,7 @@ impl Executor<'_> {
             warn(&updated.map_err(failed("update service", &name))?.warnings.unwrap_or_default());
         }
         // Only an update fails by being rolled back. An unchanged service may still show an earlier rollback.
-        Ok(Changed { id, name, asked: if step.action == Action::Update { Asked::Forward } else { Asked::Back } })
+        Ok(Changed { id, name, intent: if step.action == Action::Update { Intent::Update } else { Intent::Rollback } })
     }
 
     /// Stops the tasks of a service. Once it is removed, the daemon no longer shows whether they still run.

@@ -262,7 +262,7 @@ fn stay_with_volumes(spec: &mut ServiceSpec) {
     if tasks > 1 {
         spec.labels.entry(volume_sharing::VOLUMES.to_owned()).or_insert_with(|| volume_sharing::SHARED.to_owned());
     }
-    if !node_loss::is_chosen(&spec.labels) {
+    if !node_loss::has_policy(&spec.labels) {
         spec.labels.insert(node_loss::ON_NODE_LOSS.to_owned(), node_loss::WAIT.to_owned());
     }
 }

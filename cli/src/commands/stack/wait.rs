@@ -13,7 +13,7 @@ use crate::client::Client;
 use crate::commands::tasks::slot_name;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
-use crate::progress::{self, Asked, Changed, Observations, POLL_INTERVAL, Verdict, Watchdog};
+use crate::progress::{self, Changed, Intent, Observations, POLL_INTERVAL, Verdict, Watchdog};
 
 /// Upper bound on the wait for a dependency without `--timeout`. Long, because images are pulled in that time.
 const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -69,7 +69,7 @@ pub(super) async fn until_stopped(client: &Client, service: &Service, watchdog: 
 
 /// Returns a failure if the update of a dependency was paused or rolled back. Its old tasks may well be healthy.
 fn failed_update(changed: &Changed, service: &Service) -> Option<Verdict> {
-    let update = service.update_status.as_ref().filter(|_| changed.asked == Asked::Forward)?;
+    let update = service.update_status.as_ref().filter(|_| changed.intent == Intent::Update)?;
     let has_failed = !matches!(update.state, UpdateState::Updating | UpdateState::Completed);
     has_failed.then(|| Verdict::Failed(update.message.clone()))
 }

@@ -36,7 +36,7 @@ pub(super) fn place<'a>(
         let needs_pin = !is_spread && !used.is_disjoint(&directories);
         if created.is_empty() && !needs_pin {
             if specs.iter().flat_map(|spec| spec.common_mounts()).any(is_translated) {
-                group.iter().for_each(|index| keep_first_node(&mut stack.services[*index].spec, cluster));
+                group.iter().for_each(|index| keep_requested_node(&mut stack.services[*index].spec, cluster));
             }
             continue;
         }
@@ -70,8 +70,8 @@ fn is_translated(mount: &Mount) -> bool {
 }
 
 /// Keeps the label that led a service to its pre-filled volume, so that the next deployment finds nothing to change.
-fn keep_first_node(spec: &mut ServiceSpec, cluster: &Cluster) {
-    if let Some(node) = cluster.spec(&spec.name).and_then(ServiceSpec::first_node) {
+fn keep_requested_node(spec: &mut ServiceSpec, cluster: &Cluster) {
+    if let Some(node) = cluster.spec(&spec.name).and_then(ServiceSpec::requested_node) {
         spec.labels.entry(NODE.to_owned()).or_insert_with(|| node.to_owned());
     }
 }
@@ -201,7 +201,7 @@ fn choose_node<'a>(specs: &[&ServiceSpec], new: &BTreeSet<&str>, cluster: &'a Cl
         let pinned = cluster.services.values().filter(|other| other.spec.labels.get(PINNED_LABEL) == Some(&node.id));
         let is_chosen = specs
             .iter()
-            .filter_map(|spec| spec.first_node())
+            .filter_map(|spec| spec.requested_node())
             .any(|name| name == node.id || name == node.description.hostname);
         (!is_available(node), !is_chosen, missing, pinned.count(), node.description.hostname.clone())
     };

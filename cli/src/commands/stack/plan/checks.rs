@@ -127,7 +127,7 @@ fn check_service(spec: &ServiceSpec, stack: &str, cluster: &Cluster) -> Result<(
             return Err(format!("its mode cannot change from {old} to {new}; first run 'shoal service rm {name}'"));
         }
     }
-    let is_shared = volume_sharing::chosen(&spec.labels) == Some(volume_sharing::SHARED);
+    let is_shared = volume_sharing::label_value(&spec.labels) == Some(volume_sharing::SHARED);
     let shared = is_shared.then_some(("a volume that replicas share", Level::DATA_RULES));
     let extended = spec.task_template.container_spec.extended_setting().map(|name| (name, Level::EXTENDED_SETTINGS));
     for (setting, needed) in shared.into_iter().chain(extended) {

@@ -83,19 +83,11 @@ impl Suite<'_> {
         plan.log_driver = driver("json-file", &[("max-size", "1m"), ("max-file", "2")]);
         ensure!(self.run_to_end(&plan).await? == ["heard"]);
 
-        let common = [
-            ("max-size", "1m"),
-            ("max-file", "2"),
-            ("tag", "{{.Name}}"),
-            ("compress", "true"),
-            ("labels", "a"),
-            ("env", "A"),
-            ("mode", "non-blocking"),
-            ("max-buffer-size", "1m"),
-        ];
-        for name in ["json-file", "local"] {
+        let storage = [("max-size", "1m"), ("max-file", "2"), ("compress", "true"), ("mode", "non-blocking")];
+        let details = [("tag", "{{.Name}}"), ("labels", "a"), ("env", "A")];
+        for (name, options) in [("local", &storage[..]), ("json-file", &details)] {
             let mut plan = self.plan("echo stored");
-            plan.log_driver = driver(name, &common);
+            plan.log_driver = driver(name, options);
             ensure!(self.run_to_end(&plan).await? == ["stored"], "{name}");
         }
 

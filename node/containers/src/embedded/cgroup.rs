@@ -194,7 +194,7 @@ pub fn remove(group: &str) -> io::Result<()> {
                     return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display())));
                 }
                 Err(_) => {
-                    // A privileged container may have created groups below its own. The next round reports what is left.
+                    // A privileged container may have created groups. The next round reports what is left.
                     for below in descendants(&path).iter().rev() {
                         let _ = kill_all(below).and_then(|()| fs::remove_dir(below));
                     }

@@ -39,7 +39,7 @@ PURE='package(/^shoal-(protocol|control|identity|sim)$/)'
 # Tests that take several seconds each. They are not ignored, so plain Cargo runs them, but 'scripts/test quick' does not.
 SLOW='(package(shoal-sim) & test(/^(clocks|recovery|stars|storms|updates|writes)::/))
   | test(/::(model|laws|forgetful|hostile|throughput)::|^moves::tests::|^tests::clocks::/)
-  | test(/whatever_goes_wrong|addresses_spread_to_all_nodes|a_silent_peer_is_down/)'
+  | test(/whatever_goes_wrong|addresses_spread_to_all_nodes|a_silent_peer_is_down|one_budget_limits_all/)'
 DATABASES=(databases postgresql-15 postgresql-client-15 redis-server redis-tools)
 OLDER_RELEASE=147022e
 

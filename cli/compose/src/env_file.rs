@@ -2,7 +2,6 @@
 
 use serde_json::{Value as Json, json};
 
-use crate::budget::VALUE_BYTES;
 use crate::error::Fault;
 use crate::interpolate::{Lookup, Variables};
 use crate::legacy::{LegacyVariable, Rule};
@@ -114,7 +113,7 @@ fn parse_raw(reader: &Reader<'_>, content: &str, lookup: Lookup<'_, '_>) -> Resu
             return Err(Fault::on_line(index + 1, format!("'{name}' is not a variable name, expected NAME=VALUE")));
         }
         if let Some(value) = value {
-            reader.budget.charge(VALUE_BYTES + value.len())?;
+            reader.budget.charge(value.len())?;
             variables.insert(name.to_owned(), value.to_owned());
         }
     }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::budget::Budget;
+use crate::budget::{Budget, VALUE_BYTES};
 use crate::error::Fault;
 use crate::yaml::{Node, Value};
 
@@ -73,6 +73,9 @@ impl<'a, 'v> Interpolator<'a, 'v> {
         let mut expanded = String::new();
         let mut rest = text;
         while !rest.is_empty() {
+            if rest.starts_with('$') {
+                self.budget.charge(VALUE_BYTES)?;
+            }
             match next_token(&mut rest) {
                 Some(Token::Literal(literal)) => expanded.push_str(literal),
                 Some(Token::Variable { name, operator, argument }) => {

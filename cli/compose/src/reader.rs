@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use shoal_protocol::text;
 
-use crate::budget::Budget;
+use crate::budget::{Budget, VALUE_BYTES};
 use crate::error::Fault;
 use crate::yaml::{self, Document};
 
@@ -72,7 +72,10 @@ impl<'a> Reader<'a> {
 
     /// Returns the text of a file with line feeds, in whichever encoding an editor has saved it.
     pub(crate) fn text(&self, path: &str) -> Result<String, Fault> {
-        decode(&self.bytes(path)?).map_err(|fault| fault.in_file(path))
+        let text = decode(&self.bytes(path)?).map_err(|fault| fault.in_file(path))?;
+        // Comments and empty lines take time to parse, too.
+        self.budget.charge(text.lines().count() * VALUE_BYTES)?;
+        Ok(text)
     }
 
     /// Returns a parsed Compose file. Messages call it `name`.

@@ -403,7 +403,7 @@ fn every_key_has_an_effect_or_a_warning() {
         ("mem_reservation", "64m"),
         ("networks", "{default: {aliases: [x]}}"),
         ("ports", "[80]"),
-        ("restart", "always"),
+        ("restart", "on-failure"),
         ("tmpfs", "/x"),
         ("cpu_quota", "5000"),
         ("secrets", "[c]"),

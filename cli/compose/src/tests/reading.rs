@@ -150,9 +150,11 @@ fn one_budget_limits_all_that_multiplies() {
         web("") + &many("environment: [B]"),
         web("") + &many("env_file: .env"),
         web("user: $B") + &many("extends: web"),
+        web("") + &many("env_file: blank"),
         web("") + &many("ports: [1-1000]"),
     ] {
-        let refusal = Case::of(&[&text]).with("/srv/app/.env", &variables).refusal();
+        let case = Case::of(&[&text]).with("/srv/app/.env", &variables);
+        let refusal = case.with("/srv/app/blank", &"\n".repeat(100_000)).refusal();
         assert!(refusal.contains("the files are larger than"), "{refusal}");
     }
 }

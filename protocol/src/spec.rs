@@ -18,6 +18,7 @@ pub mod cluster;
 pub mod constraint;
 pub mod container;
 mod defaults;
+pub mod device;
 pub(crate) mod encoding;
 pub(crate) mod error;
 pub mod file;
@@ -30,6 +31,7 @@ pub mod node_loss;
 mod placement;
 mod port_labels;
 mod ports;
+mod requirements;
 pub mod templates;
 mod update;
 pub mod validate;
@@ -37,6 +39,7 @@ pub mod volume_sharing;
 
 pub use constraint::Constraint;
 pub use container::{ContainerSpec, Isolation, LogDriver, STOP_GRACE_NANOS_DEFAULT};
+pub use device::DeviceMapping;
 pub use error::SpecError;
 pub use file::{ConfigReference, FileReference, FileTarget, SecretReference};
 pub use generic::{GenericResource, GenericResources};
@@ -116,6 +119,11 @@ impl ServiceSpec {
     pub fn with_tasks_of(self, other: Self) -> Self {
         let Self { task_template, networks, endpoint_spec, .. } = other;
         Self { task_template, networks, endpoint_spec, ..self }
+    }
+
+    /// Returns true for a service that is no job, but whose tasks are not restarted after they end with status 0.
+    pub fn stays_complete(&self) -> bool {
+        !self.mode.is_job() && self.task_template.restart_policy.condition != RestartCondition::Any
     }
 
     /// Returns the policy for updates.

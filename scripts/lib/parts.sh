@@ -39,7 +39,7 @@ PURE='package(/^shoal-(protocol|control|identity|sim)$/)'
 # Tests that take several seconds each. They are not ignored, so plain Cargo runs them, but 'scripts/test quick' does not.
 SLOW='(package(shoal-sim) & test(/^(clocks|recovery|stars|storms|updates|writes)::/))
   | test(/::(model|laws|faulty_disk|hostile|throughput)::|^moves::tests::|^tests::clock_skew::/)
-  | test(/whatever_goes_wrong|addresses_spread_to_all_nodes|a_silent_peer_is_down/)'
+  | test(/whatever_goes_wrong|addresses_spread_to_all_nodes|a_silent_peer_is_down|one_budget_limits_all/)'
 DATABASES=(databases postgresql-15 postgresql-client-15 redis-server redis-tools)
 OLDER_RELEASE=147022e
 
@@ -137,7 +137,7 @@ run_services() {
 
 part containers 12 'real clusters: exec, attach, logs, events, docker run, and what containers leave' \
   cli/src/top node/api node/containers/src/embedded
-claims_modules attach container_ops events exec leftovers logs noisy_neighbour standalone top
+claims_modules attach container_ops events exec leftovers logs noisy_neighbour short_names standalone top
 run_containers() {
   need docker docker.io
   run_cluster
@@ -161,9 +161,10 @@ run_databases() {
 }
 
 part images 15 'real clusters: registries, shared layers, pruning, and starts that fail' \
-  node/images
-claims_modules images start_failures registry image_transfer
+  node/images cli/src/commands/stack/build
+claims_modules build images start_failures registry image_transfer
 run_images() {
+  need buildah buildah
   need docker-registry docker-registry
   run_cluster
 }
@@ -282,6 +283,16 @@ run_clients() {
 part clients-embedded 25 "all of clients' own tests beside Swarm, with the embedded driver" tests/compat/suite
 run_clients-embedded() {
   SHOAL_COMPAT_WHOLE=1 compare --driver embedded 9-swarm tests
+}
+
+part compose 2 "'stack config' beside 'docker compose config', over our own files and generated ones" \
+  cli/compose protocol/src/words.rs tests/{compose,stacks}
+run_compose() {
+  need_newest_client
+  /usr/bin/python3 -c 'import yaml' 2>/dev/null || install_package PyYAML python3-yaml
+  stage build compile --bin shoal
+  stage 'beside Compose' /usr/bin/python3 tests/compose/compare.py --seed "${SHOAL_SEED:-1}" \
+    "$(bin_dir)/shoal" target/compat-client/usr/bin/docker-compose
 }
 
 part stacks 25 '50 stack files beside Swarm' cli/compose tests/stacks tests/compat/stacks.py

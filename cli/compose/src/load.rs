@@ -1,202 +1,278 @@
-//! Reads the files of a stack one by one, with the files that they refer to, and merges them.
+//! Loads Compose files with their `include` and `extends`, and merges them. Source: compose-go, `loader/loader.go`,
+//! `include.go`, `extends.go`.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
-use serde_json::{Map, Value as Json, json};
+use serde_json::{Value as Json, json};
 
-use crate::error::{ComposeError, Fault, Stop};
-use crate::interpolate::Variables;
-use crate::merge::{Part, merge_files};
-use crate::paths;
-use crate::schema::{DEPRECATED, FILE, Kind, UNSUPPORTED};
-use crate::shape::Notes;
+use crate::error::Fault;
+use crate::interpolate::{Interpolator, Variables};
+use crate::normalize::{self, Normalizer};
+use crate::reader::{ComposeFile, Reader};
+use crate::schema::{FILE, SERVICE};
+use crate::tree::{VARIABLE_VALUE, entries, entries_mut, items, remove, text, texts};
 use crate::yaml::{Node, Value};
-use crate::{Request, Source, content, envfile, order, refer, yaml};
+use crate::{budget, dotenv, merge, paths};
 
-/// The merged files in their one form.
-#[derive(Debug)]
-pub(crate) struct Loaded {
-    pub(crate) tree: Json,
-    pub(crate) notes: Notes,
-    /// The user's variables with those of `.env`.
-    pub(crate) environment: BTreeMap<String, String>,
+/// Upper bound on the nesting of includes, and on a chain of services that extend each other.
+const DEPTH_MAX: usize = 32;
+
+/// The variables of the project, or of an included one.
+pub(crate) struct Scope {
+    /// Identifies the scope in caches.
+    id: usize,
+    /// The scope of the including project, whose variables win.
+    parent: Option<Rc<Scope>>,
+    variables: Variables,
 }
 
-/// Reads all files of a request.
-pub(crate) fn load(request: &Request<'_>) -> Result<Loaded, Stop> {
-    let mut notes = Notes::default();
-    let mut tree: Option<Json> = None;
-    // As `docker compose` does; `docker stack` only knows the user's own variables.
-    let directory = request.sources.first().map_or("/", |source| source.directory.as_str());
-    let environment = refer::environment(request, directory, Vec::new())?;
-    let request = Request { environment: &environment, ..*request };
-    for source in request.sources {
-        let next = refer::load(&request, source, &mut notes, 0)?;
-        match &mut tree {
-            None => tree = Some(next.tree),
-            Some(tree) => merge_files(tree, next),
-        }
+impl Scope {
+    pub(crate) fn root(variables: Variables) -> Rc<Self> {
+        Rc::new(Self { id: 0, parent: None, variables })
     }
-    let tree = tree.ok_or_else(|| Fault::new(0, "specify a Compose file (with --compose-file)").in_file(""))?;
-    let tree = in_profiles(tree, &environment);
-    notes.warnings.extend(order::unknown(&tree));
-    notes.warnings.extend(restarted(&tree));
-    Ok(Loaded { tree, notes, environment })
+
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        let inherited = self.parent.as_ref().and_then(|parent| parent.get(name));
+        inherited.or_else(|| self.variables.get(name).map(String::as_str))
+    }
 }
 
-/// Returns a warning for each service that restarts although it should not.
-fn restarted(tree: &Json) -> Vec<String> {
-    let services = tree["services"].as_object().into_iter().flatten();
-    let refused = services.filter(|(name, service)| {
-        let has_policy = service["deploy"].get("restart_policy").is_some();
-        service["restart"] == "no" && !has_policy && !order::has_to_complete(tree, name)
-    });
-    let warning = "ignoring restart: no, so it restarts; use deploy: {restart_policy: {condition: none}}";
-    refused.map(|(name, _)| format!("{name}: {warning}")).collect()
+/// Loads the files of a project. Its caches make the time grow with the input, however often a file is referred to.
+pub(crate) struct Loader<'a> {
+    reader: &'a Reader<'a>,
+    project_directory: &'a str,
+    interpolates: bool,
+    /// Scopes by their parent and their files.
+    scopes: BTreeMap<(usize, Vec<String>), Rc<Scope>>,
+    /// Included projects by their scope, directory and files.
+    included: BTreeMap<(usize, String, Vec<String>), Json>,
 }
 
-/// Leaves out the services whose profiles are not in the variable `COMPOSE_PROFILES`. Source: compose-spec, "Profiles".
-fn in_profiles(mut tree: Json, environment: &BTreeMap<String, String>) -> Json {
-    let active: Vec<&str> = environment.get("COMPOSE_PROFILES").map_or(Vec::new(), |names| names.split(',').collect());
-    let is_active = |name: &str| active.iter().any(|active| [name, "*"].contains(&active.trim()));
-    if let Some(services) = tree.get_mut("services").and_then(Json::as_object_mut) {
-        services.retain(|_, service| {
-            let mut profiles = service["profiles"].as_array().into_iter().flatten().filter_map(Json::as_str).peekable();
-            profiles.peek().is_none() || profiles.any(is_active)
-        });
-    }
-    tree
+/// What paths and variables in a file are resolved against.
+#[derive(Clone, Copy)]
+pub(crate) struct Origin<'a> {
+    pub(crate) directory: &'a str,
+    pub(crate) scope: &'a Rc<Scope>,
 }
 
-/// Reads a file by itself.
-pub(crate) fn load_file(request: &Request<'_>, source: &Source, notes: &mut Notes) -> Result<Part, Stop> {
-    let at = |fault: Fault| fault.in_file(&source.name);
-    let text = content::decode(&source.content).map_err(at)?;
-    let yaml::Document { mut root, cleared } = yaml::read(&text).map_err(at)?;
-    if !matches!(root.value, Value::Map(_)) {
-        return Err(Fault::new(0, "top-level object must be a mapping").in_file(&source.name).into());
+/// Where `extends` looks for a service.
+#[derive(Clone, Copy)]
+enum Services<'a> {
+    /// The document that is being loaded, with the services that it includes.
+    Loaded { tree: &'a Json, resets: &'a Json },
+    /// Another file. Only the service that is extended has to be valid.
+    InFile(&'a ComposeFile),
+}
+
+impl<'a> Loader<'a> {
+    pub(crate) fn new(reader: &'a Reader<'a>, project_directory: &'a str, interpolates: bool) -> Self {
+        Self { reader, project_directory, interpolates, scopes: BTreeMap::new(), included: BTreeMap::new() }
     }
-    if request.fills_variables {
-        let mut variables = Variables { known: request.environment, missing: std::collections::BTreeSet::new() };
-        variables.fill(&mut root).map_err(at)?;
-        for name in variables.missing {
-            notes.warnings.insert(format!("the variable {name} is not set, so it is replaced by an empty text"));
-        }
-    }
-    note_services(&root, notes);
-    let mut tree = notes.shape(&root, &Kind::Object(FILE)).map_err(at)?;
-    for (name, service) in entries(&mut tree, "services") {
-        let within = |fault: Fault| fault.within(name).within("services").in_file(&source.name);
-        environment(request, source, service, &within)?;
-        mounts(request, source, service).map_err(within)?;
-    }
-    for section in ["networks", "volumes", "secrets", "configs"] {
-        for (name, object) in entries(&mut tree, section) {
-            let within = |fault: Fault| fault.within(name).within(section).in_file(&source.name);
-            external(section, name, object).map_err(within)?;
-            let is_file = ["secrets", "configs"].contains(&section) && object.get("external").is_none();
-            if is_file && let Some(file) = object.get("file").and_then(Json::as_str) {
-                object.insert("file".to_owned(), paths::join(&source.directory, file).into());
+
+    /// Returns the files of a project as one tree. `depth` is the number of includes that lead to it.
+    pub(crate) fn load(&mut self, files: &[Rc<ComposeFile>], origin: Origin<'_>, depth: usize) -> Result<Json, Fault> {
+        let mut merged = Json::Null;
+        for file in files {
+            for document in &file.documents {
+                let tree = self.document(&document.root, &document.resets, origin, depth);
+                let mut tree = tree.map_err(|fault| fault.in_file(&file.name))?;
+                if !merged.is_null() {
+                    // `docker stack config` prints the version of the first file.
+                    remove(&mut tree, "version");
+                }
+                for (key, _) in entries(&tree["services"]) {
+                    // Merging goes through the earlier ports.
+                    self.reader.budget.charge(budget::size(&merged["services"][key]["ports"]))?;
+                }
+                merge::reset(&mut merged, &document.resets);
+                merge::merge_object(&mut merged, tree, FILE);
             }
         }
+        normalize::add_defaults(&mut merged);
+        self.resolve_variables(&mut merged, origin.scope, depth == 0)?;
+        Ok(merged)
     }
-    Ok(Part { tree, cleared })
-}
 
-/// Returns the objects of a section. An empty object replaces a missing one.
-fn entries<'a>(tree: &'a mut Json, section: &str) -> impl Iterator<Item = (&'a String, &'a mut Map<String, Json>)> {
-    let section = tree.get_mut(section).and_then(Json::as_object_mut);
-    section.into_iter().flatten().filter_map(|(name, object)| Some((name, object.as_object_mut()?)))
-}
-
-/// Notes the keys of services that have no effect, by the words of the file.
-fn note_services(root: &Node, notes: &mut Notes) {
-    let Value::Map(sections) = &root.value else { return };
-    let Some(Value::Map(services)) = sections.get("services").map(|node| &node.value) else { return };
-    for service in services.values() {
-        let Value::Map(keys) = &service.value else { continue };
-        notes.ignored.extend(UNSUPPORTED.iter().filter(|key| keys.contains_key(**key)).map(|key| (*key).to_owned()));
-        for (key, reason) in DEPRECATED.iter().filter(|(key, _)| keys.contains_key(*key)) {
-            notes.warnings.insert(format!("ignoring {key}: {reason}"));
+    fn document(&mut self, root: &Node, resets: &Json, origin: Origin<'_>, depth: usize) -> Result<Json, Fault> {
+        if !matches!(root.value, Value::Map(_)) {
+            return Err(Fault::new("top-level object must be a mapping"));
         }
+        let mut tree = Normalizer(&self.reader.budget).object(&self.interpolate(root, origin.scope)?, FILE)?;
+        self.resolver(origin).file(&mut tree)?;
+        for (index, entry) in items(&remove(&mut tree, "include")).enumerate() {
+            let included = self.include(entry, origin, depth).map_err(|fault| fault.at(index).within("include"))?;
+            merge::import(&mut tree, included, resets);
+        }
+        let mut extended = Vec::new();
+        for (key, _) in entries(&tree["services"]).filter(|(_, service)| !service["extends"].is_null()) {
+            let service = self.extend(Services::Loaded { tree: &tree, resets }, key, origin, 0);
+            extended.push((key.to_owned(), service.map_err(|fault| fault.within("extends").in_service(key))?));
+        }
+        for (key, service) in extended {
+            tree["services"][key] = service;
+        }
+        Ok(tree)
     }
-}
 
-/// Adds the variables of `env_file` to those of a service. Names without a value take it from the user's environment,
-/// and so do empty values. Source: docker/cli, `resolveEnvironment`.
-fn environment(
-    request: &Request<'_>,
-    source: &Source,
-    service: &mut Map<String, Json>,
-    within: &dyn Fn(Fault) -> ComposeError,
-) -> Result<(), Stop> {
-    let mut all: BTreeMap<String, Option<String>> = BTreeMap::new();
-    let resolve = |name: &str, value: Option<String>| match (value.as_deref(), request.environment.get(name)) {
-        (None | Some(""), Some(own)) => Some(own.clone()),
-        _ => value,
-    };
-    let files = envfile::listed(service.get("env_file")).map_err(|fault| within(fault.within("env_file")))?;
-    for file in &files {
-        let path = paths::join(&source.directory, &file.path);
-        let content = match request.contents.get(&path).ok_or_else(|| Stop::Wanted(path.clone()))? {
-            Ok(content) => content,
-            Err(unread) if unread.is_missing && !file.is_required => continue,
-            Err(reason) => return Err(within(Fault::new(0, format!("{path}: {reason}")).within("env_file")).into()),
+    /// Returns the project that an entry of `include` names.
+    fn include(&mut self, entry: &Json, origin: Origin<'_>, depth: usize) -> Result<Json, Fault> {
+        if depth >= DEPTH_MAX {
+            return Err(Fault::new(format!("more than {DEPTH_MAX} files include each other: is it a circle?")));
+        }
+        let resolver = self.resolver(origin);
+        let files = texts(&entry["path"]).map(|path| resolver.local_file(path)).collect::<Result<Vec<_>, _>>()?;
+        let first = files.first().ok_or_else(|| Fault::new("expected a path, or a mapping with a path"))?;
+        let directory = match text(&entry["project_directory"]) {
+            "" => paths::parent(first),
+            path => resolver.absolute(path),
         };
-        let lines = envfile::read(content, request.environment);
-        let lines = lines.map_err(|fault| Fault { path: String::new(), ..fault }.in_file(&path))?;
-        for (name, value) in lines {
-            let value = resolve(&name, Some(value));
-            all.insert(name, value);
+        let mut env_files: Vec<String> = texts(&entry["env_file"]).map(|path| resolver.absolute(path)).collect();
+        if env_files.is_empty() {
+            env_files.extend(dotenv::default_file(self.reader, &directory)?);
+        }
+        let scope = self.scope(origin.scope, env_files)?;
+        let key = (scope.id, directory.clone(), files.clone());
+        if !self.included.contains_key(&key) {
+            let files = files.iter().map(|path| self.reader.parse(path, path)).collect::<Result<Vec<_>, _>>()?;
+            let mut tree = self.load(&files, Origin { directory: &directory, scope: &scope }, depth + 1)?;
+            for build in entries_mut(&mut tree, "services").filter_map(|(_, service)| service.get_mut("build")) {
+                if build["context"].is_null() {
+                    build["context"] = json!(directory);
+                }
+            }
+            self.included.insert(key.clone(), tree);
+        }
+        self.reader.budget.copy(&self.included[&key])
+    }
+
+    /// Returns a scope with the variables of these files added; the parent itself if they add none.
+    fn scope(&mut self, parent: &Rc<Scope>, env_files: Vec<String>) -> Result<Rc<Scope>, Fault> {
+        let key = (parent.id, env_files);
+        if let Some(scope) = self.scopes.get(&key) {
+            return Ok(Rc::clone(scope));
+        }
+        let mut variables = Variables::new();
+        for path in &key.1 {
+            dotenv::read(self.reader, path, &|name| parent.get(name), &mut variables)?;
+        }
+        let scope = match variables.keys().all(|name| parent.get(name).is_some()) {
+            true => Rc::clone(parent),
+            false => Rc::new(Scope { id: self.scopes.len() + 1, parent: Some(Rc::clone(parent)), variables }),
+        };
+        self.scopes.insert(key, Rc::clone(&scope));
+        Ok(scope)
+    }
+
+    /// Returns a service, merged over the one that it extends.
+    fn extend(&self, services: Services<'_>, key: &str, origin: Origin<'_>, depth: usize) -> Result<Json, Fault> {
+        if depth > DEPTH_MAX {
+            return Err(Fault::new(format!("more than {DEPTH_MAX} services extend each other: is it a circle?")));
+        }
+        let (mut service, resets) = match services {
+            Services::Loaded { tree, resets } => {
+                let service = tree["services"].get(key).ok_or_else(|| no_service(key, "this file"))?;
+                (self.reader.budget.copy(service)?, resets)
+            }
+            Services::InFile(file) => self.service_in_file(file, key, origin)?,
+        };
+        let extends = remove(&mut service, "extends");
+        let mut base = match (text(&extends["service"]), text(&extends["file"])) {
+            _ if extends.is_null() => return Ok(service),
+            ("", _) => return Err(Fault::new("expected the name of a service, or a mapping with service and file")),
+            (base, "") => self.extend(services, base, origin, depth + 1)?,
+            (base, path) => {
+                let path = self.resolver(origin).local_file(path)?;
+                let file = self.reader.parse(&path, &path)?;
+                let origin = Origin { directory: &paths::parent(&path), ..origin };
+                self.extend(Services::InFile(&file), base, origin, depth + 1)?
+            }
+        };
+        merge::reset(&mut base, &resets["services"][key]);
+        merge::merge_definition(&mut base, service, SERVICE);
+        Ok(base)
+    }
+
+    /// Returns one service of a file, and the resets of the last document that has it.
+    fn service_in_file<'f>(
+        &self,
+        file: &'f ComposeFile,
+        key: &str,
+        origin: Origin<'_>,
+    ) -> Result<(Json, &'f Json), Fault> {
+        let in_file = |fault: Fault| fault.in_service(key).in_file(&file.name);
+        let mut merged = Json::Null;
+        let mut resets = None;
+        self.reader.budget.charge(file.documents.len())?;
+        for document in &file.documents {
+            let Some(node) = document.root.get("services").and_then(|services| services.get(key)) else { continue };
+            let node = self.interpolate(node, origin.scope).map_err(in_file)?;
+            let mut service = Normalizer(&self.reader.budget).object(&node, SERVICE).map_err(in_file)?;
+            self.resolver(origin).service(&mut service).map_err(in_file)?;
+            merge::reset(&mut merged, &document.resets["services"][key]);
+            merge::merge_definition(&mut merged, service, SERVICE);
+            resets = Some(&document.resets);
+        }
+        Ok((merged, resets.ok_or_else(|| no_service(key, &file.name))?))
+    }
+
+    /// Returns a copy of a value with its variables replaced.
+    fn interpolate(&self, node: &Node, scope: &Scope) -> Result<Node, Fault> {
+        self.reader.budget.charge(node.size())?;
+        let mut node = node.clone();
+        if self.interpolates {
+            let lookup = |name: &str| scope.get(name);
+            let mut interpolator = Interpolator::new(&lookup, &self.reader.budget);
+            interpolator.tree(&mut node)?;
+            for name in interpolator.unset {
+                self.reader.warn(format!(
+                    "the variable {name} is not set, so it is replaced by an empty text; set it, \
+                     or write $$ for a plain $"
+                ));
+            }
+        }
+        Ok(node)
+    }
+
+    /// Fills in the variables that services, builds, secrets and configs name without a value.
+    fn resolve_variables(&self, tree: &mut Json, scope: &Scope, is_root: bool) -> Result<(), Fault> {
+        let resolve = |name: &str, value: &mut Json| -> Result<(), Fault> {
+            if let Some(found) = scope.get(name).filter(|_| value.is_null()) {
+                self.reader.budget.charge(found.len())?;
+                *value = found.into();
+            }
+            Ok(())
+        };
+        for (_, service) in entries_mut(tree, "services") {
+            entries_mut(service, "environment").try_for_each(|(name, value)| resolve(name, value))?;
+            // Compose does not take build arguments from the `.env` of an included project.
+            if let Some(build) = service.get_mut("build").filter(|_| is_root) {
+                entries_mut(build, "args").try_for_each(|(name, value)| resolve(name, value))?;
+            }
+        }
+        for section in ["secrets", "configs"] {
+            for (_, object) in entries_mut(tree, section) {
+                if let Some(name) = object["environment"].as_str().map(str::to_owned) {
+                    resolve(&name, &mut object[VARIABLE_VALUE])?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn resolver<'o>(&self, origin: Origin<'o>) -> paths::Resolver<'o>
+    where
+        'a: 'o,
+    {
+        paths::Resolver {
+            directory: origin.directory,
+            home: origin.scope.get("HOME"),
+            is_project_directory: origin.directory == self.project_directory,
+            budget: &self.reader.budget,
         }
     }
-    if !files.is_empty() {
-        service.insert("env_file".to_owned(), files.into_iter().map(|file| Json::from(file.path)).collect());
-    }
-    if let Some(Json::Object(own)) = service.remove("environment") {
-        for (name, value) in own {
-            let value = resolve(&name, value.as_str().map(str::to_owned));
-            all.insert(name, value);
-        }
-    }
-    if !all.is_empty() {
-        service.insert("environment".to_owned(), json!(all));
-    }
-    Ok(())
 }
 
-/// Makes the sources of bind mounts absolute.
-fn mounts(request: &Request<'_>, source: &Source, service: &mut Map<String, Json>) -> Result<(), Fault> {
-    let mounts = service.get_mut("volumes").and_then(Json::as_array_mut);
-    for (place, mount) in mounts.into_iter().flatten().enumerate() {
-        if mount["type"] != "bind" {
-            continue;
-        }
-        let path = mount["source"].as_str().unwrap_or_default();
-        if path.is_empty() {
-            return Err(Fault::new(0, "a bind mount needs a source").at(place).within("volumes"));
-        }
-        let home = request.environment.get("HOME").filter(|_| path == "~" || path.starts_with("~/"));
-        let path = home.map_or_else(|| path.to_owned(), |home| path.replacen('~', home, 1));
-        mount["source"] = paths::join(&source.directory, &path).into();
-    }
-    Ok(())
-}
-
-/// Brings the older form `external: {name: …}` into the newer one, and names what is external.
-fn external(section: &str, name: &str, object: &mut Map<String, Json>) -> Result<(), Fault> {
-    let Some(external) = object.get("external").cloned() else { return Ok(()) };
-    for key in ["driver", "driver_opts", "labels"] {
-        if section == "volumes" && object.contains_key(key) {
-            return Err(Fault::new(0, format!("an external volume keeps its own {key}: remove that key, or external")));
-        }
-    }
-    match (external.as_str(), object.contains_key("name")) {
-        (Some(_), true) => return Err(Fault::new(0, "external.name and name conflict: only use name")),
-        (Some(old), false) => _ = object.insert("name".to_owned(), old.into()),
-        (None, false) => _ = object.insert("name".to_owned(), name.into()),
-        (None, true) => {}
-    }
-    object.insert("external".to_owned(), true.into());
-    Ok(())
+fn no_service(key: &str, file: &str) -> Fault {
+    Fault::new(format!("there is no service {key} in {file}"))
 }

@@ -83,6 +83,14 @@ impl Suite<'_> {
         plan.log_driver = driver("json-file", &[("max-size", "1m"), ("max-file", "2")]);
         ensure!(self.run_to_end(&plan).await? == ["heard"]);
 
+        let storage = [("max-size", "1m"), ("max-file", "2"), ("compress", "true"), ("mode", "non-blocking")];
+        let details = [("tag", "{{.Name}}"), ("labels", "a"), ("env", "A")];
+        for (name, options) in [("local", &storage[..]), ("json-file", &details)] {
+            let mut plan = self.plan("echo stored");
+            plan.log_driver = driver(name, options);
+            ensure!(self.run_to_end(&plan).await? == ["stored"], "{name}");
+        }
+
         let mut plan = self.plan("echo unheard");
         plan.log_driver = driver("none", &[]);
         self.start(&plan).await?;

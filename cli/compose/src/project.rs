@@ -1,0 +1,267 @@
+//! A Compose project: finds its files, variables and name, and applies profiles. Source: compose-go,
+//! `cli/options.go`, `types/project.go`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use serde_json::{Value as Json, json};
+use shoal_protocol::words::{self, Dialect};
+
+use crate::error::{ComposeError, Fault};
+use crate::interpolate::{Interpolator, Variables};
+use crate::legacy::Legacy;
+use crate::load::{Loader, Origin, Scope};
+use crate::reader::{ComposeFile, ReadFile, Reader, STDIN};
+use crate::tree::{entries, entries_mut, remove, texts};
+use crate::{budget, dotenv, env_file, normalize, paths, schema, yaml};
+
+/// The default names of a Compose file, by preference.
+const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+/// The default names of the file that is merged over it.
+const OVERRIDE_FILES: [&str; 4] =
+    ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
+const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
+
+/// What to read. Paths may be relative to the working directory.
+#[derive(Clone, Copy)]
+pub struct Request<'a> {
+    /// The Compose files, of which later ones win. Empty means `COMPOSE_FILE`, or else the default names.
+    pub files: &'a [String],
+    /// Files with variables. Empty means `COMPOSE_ENV_FILES`, or else `.env`.
+    pub env_files: &'a [String],
+    /// The active profiles. Empty means `COMPOSE_PROFILES`.
+    pub profiles: &'a [String],
+    /// Name of the stack. `None` means `COMPOSE_PROJECT_NAME`, or `name` in the files, or the directory's name.
+    pub name: Option<&'a str>,
+    /// The directory that paths in the files are relative to. `None` means that of the first file.
+    pub project_directory: Option<&'a str>,
+    /// Absolute path of the working directory.
+    pub working_directory: &'a str,
+    /// The user's environment variables.
+    pub environment: &'a BTreeMap<String, String>,
+    /// False to leave variables in the files as they are.
+    pub interpolates: bool,
+    /// Reads a file.
+    pub read_file: ReadFile<'a>,
+}
+
+/// The merged files.
+pub(crate) struct Project {
+    pub(crate) name: String,
+    pub(crate) directory: String,
+    /// The normalized tree, with the services of active profiles only.
+    pub(crate) tree: Json,
+    /// The services of inactive profiles, by key.
+    pub(crate) inactive: Json,
+    /// How `docker stack` reads each service, by key.
+    pub(crate) legacy: BTreeMap<String, Legacy>,
+}
+
+/// Reads the project of a request.
+pub(crate) fn load(reader: &Reader<'_>, request: &Request<'_>) -> Result<Project, ComposeError> {
+    // `.env` may name the Compose files, and their directory may have another `.env`.
+    let mut variables = request.environment.clone();
+    let start = project_directory(request, request.files);
+    read_env_files(reader, request, &start, &mut variables)?;
+    let names = file_names(reader, request, &start, &variables)?;
+    let directory = project_directory(request, &names);
+    if directory != start {
+        read_env_files(reader, request, &directory, &mut variables)?;
+    }
+    let parse = |name: &String| match name.as_str() {
+        STDIN => reader.parse(STDIN, "stdin"),
+        name => reader.parse(&paths::join(request.working_directory, name), name),
+    };
+    let files = names.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+    if let Some(empty) = files.first().filter(|_| files.iter().all(|file| file.documents.is_empty())) {
+        return Err(Fault::new("top-level object must be a mapping").in_file(&empty.name).into());
+    }
+    let name = project_name(reader, request, &files, &directory, &variables)?;
+    // Unlike Compose, a name on the command line does not replace the user's variable: volumes may be named after it.
+    let variable = variables.entry(PROJECT_NAME.to_owned()).or_default();
+    if variable.is_empty() {
+        variable.clone_from(&name);
+    }
+    let profiles = flag_or_variable(request.profiles, variables.get("COMPOSE_PROFILES"), ",");
+    let scope = Scope::root(variables);
+    let origin = Origin { directory: &directory, scope: &scope };
+    let mut tree = Loader::new(reader, &directory, request.interpolates).load(&files, origin, 0)?;
+    normalize::finish(&mut tree, schema::FILE);
+    name_external_objects(&mut tree)?;
+    if tree.get("name").is_some() && request.interpolates {
+        tree["name"] = json!(name);
+    }
+    let inactive = remove_inactive(&mut tree, &profiles);
+    let mut legacy = BTreeMap::new();
+    for (key, service) in entries_mut(&mut tree, "services") {
+        let in_service = |fault: Fault| fault.in_service(key);
+        let environment = env_file::apply(reader, service, &directory, &|name| scope.get(name)).map_err(in_service)?;
+        let entrypoint = split_command(reader, key, service, "entrypoint").map_err(in_service)?;
+        let command = split_command(reader, key, service, "command").map_err(in_service)?;
+        legacy.insert(key.clone(), Legacy { environment, entrypoint, command, ..Legacy::default() });
+    }
+    Ok(Project { name, directory, tree, inactive, legacy })
+}
+
+fn project_directory(request: &Request<'_>, files: &[String]) -> String {
+    let absolute = |path: &str| paths::join(request.working_directory, path);
+    match (request.project_directory, files.first().filter(|name| *name != STDIN)) {
+        (Some(directory), _) => paths::join(&absolute(directory), "."),
+        (None, Some(file)) => paths::parent(&absolute(file)),
+        (None, None) => request.working_directory.to_owned(),
+    }
+}
+
+/// Returns the values of a flag, or else those that a variable lists.
+fn flag_or_variable(flag: &[String], variable: Option<&String>, separator: &str) -> Vec<String> {
+    let listed = variable.into_iter().flat_map(|list| list.split(separator)).map(str::trim);
+    if flag.is_empty() { listed.filter(|item| !item.is_empty()).map(str::to_owned).collect() } else { flag.to_vec() }
+}
+
+/// Adds the variables of `.env`, or of the files that replace it. Variables that are set keep their value.
+fn read_env_files(
+    reader: &Reader<'_>,
+    request: &Request<'_>,
+    directory: &str,
+    variables: &mut Variables,
+) -> Result<(), Fault> {
+    let mut files = flag_or_variable(request.env_files, request.environment.get("COMPOSE_ENV_FILES"), ",");
+    let disable = request.environment.get("COMPOSE_DISABLE_ENV_FILE");
+    if files.is_empty() && !disable.is_some_and(|value| value == "1" || value.eq_ignore_ascii_case("true")) {
+        files.extend(dotenv::default_file(reader, directory)?);
+    }
+    let mut added = Variables::new();
+    for file in files {
+        let path = paths::join(request.working_directory, &file);
+        dotenv::read(reader, &path, &|name| variables.get(name).map(String::as_str), &mut added)?;
+    }
+    for (name, value) in added {
+        variables.entry(name).or_insert(value);
+    }
+    Ok(())
+}
+
+/// Returns the Compose files that the user names, or else those with default names in the nearest directory.
+fn file_names(
+    reader: &Reader<'_>,
+    request: &Request<'_>,
+    start: &str,
+    variables: &Variables,
+) -> Result<Vec<String>, ComposeError> {
+    let separator = variables.get("COMPOSE_PATH_SEPARATOR").filter(|text| !text.is_empty());
+    let named = flag_or_variable(request.files, variables.get("COMPOSE_FILE"), separator.map_or(":", String::as_str));
+    if !named.is_empty() {
+        return Ok(named);
+    }
+    let mut directory = start.to_owned();
+    loop {
+        if let Some(file) = first_existing(reader, &directory, &DEFAULT_FILES)? {
+            return Ok([file].into_iter().chain(first_existing(reader, &directory, &OVERRIDE_FILES)?).collect());
+        }
+        if directory == "/" {
+            return Err(ComposeError::NoFile);
+        }
+        directory = paths::parent(&directory);
+    }
+}
+
+fn first_existing(reader: &Reader<'_>, directory: &str, names: &[&str]) -> Result<Option<String>, Fault> {
+    let mut first = None;
+    for name in names {
+        let path = paths::join(directory, name);
+        match (reader.exists(&path)?, &first) {
+            (false, _) => {}
+            (true, None) => first = Some(path),
+            (true, Some(first)) => reader.warn(format!("using {first} and not {name}; remove one, or choose with -c")),
+        }
+    }
+    Ok(first)
+}
+
+fn project_name(
+    reader: &Reader<'_>,
+    request: &Request<'_>,
+    files: &[Rc<ComposeFile>],
+    directory: &str,
+    variables: &Variables,
+) -> Result<String, Fault> {
+    if let Some(name) = request.name {
+        return Ok(name.to_owned());
+    }
+    let lookup = |name: &str| variables.get(name).map(String::as_str);
+    let mut documents = files.iter().flat_map(|file| &file.documents).rev();
+    let mut written =
+        documents.find_map(|document| yaml::as_text(&document.root.get("name")?.value)).unwrap_or_default();
+    if request.interpolates {
+        written = Interpolator::new(&lookup, &reader.budget).text(&written).map_err(|fault| fault.within("name"))?;
+    }
+    let sanitize = |name: &str| {
+        let name = name.to_lowercase().replace(|char: char| !char.is_ascii_alphanumeric() && !"_-".contains(char), "");
+        name.trim_start_matches(['_', '-']).to_owned()
+    };
+    let candidates = [lookup(PROJECT_NAME), Some(&written), directory.rsplit('/').next()];
+    Ok(candidates.into_iter().flatten().map(sanitize).find(|name| !name.is_empty()).unwrap_or_default())
+}
+
+/// Gives each external object its `name`: its key, or the name in the older form `external: {name: …}`.
+fn name_external_objects(tree: &mut Json) -> Result<(), Fault> {
+    for section in ["networks", "volumes", "secrets", "configs"] {
+        for (key, object) in entries_mut(tree, section).filter(|(_, object)| !object["external"].is_null()) {
+            let refuse = |reason: &str| Err(Fault::new(reason).within(key).within(section));
+            let setting = ["driver", "driver_opts", "labels"].into_iter().find(|setting| !object[setting].is_null());
+            if let Some(setting) = setting.filter(|_| section == "volumes") {
+                return refuse(&format!("an external volume keeps its own {setting}: remove that key, or external"));
+            }
+            object["name"] = match (object["external"].as_str(), object["name"].as_str()) {
+                (Some(old), Some(name)) if old != name => {
+                    return refuse("external.name and name conflict: only use name");
+                }
+                (old, name) => json!(old.or(name).unwrap_or(key)),
+            };
+            object["external"] = true.into();
+        }
+    }
+    Ok(())
+}
+
+/// Removes the services whose profiles are all inactive, and returns them.
+fn remove_inactive(tree: &mut Json, active: &[String]) -> Json {
+    let active: BTreeSet<&str> = active.iter().map(String::as_str).collect();
+    let is_active = |profiles: &Json| {
+        profiles.is_null() || active.contains("*") || texts(profiles).any(|profile| active.contains(profile))
+    };
+    let inactive = entries(&tree["services"]).filter(|(_, service)| !is_active(&service["profiles"]));
+    let keys: Vec<String> = inactive.map(|(key, _)| key.to_owned()).collect();
+    keys.iter().map(|key| (key, remove(&mut tree["services"], key))).collect()
+}
+
+/// Splits a `command` or `entrypoint` that is written as one text. Returns the words that `docker stack` finds in it.
+fn split_command(
+    reader: &Reader<'_>,
+    key: &str,
+    service: &mut Json,
+    field: &str,
+) -> Result<Option<Vec<String>>, Fault> {
+    let Some(line) = service[field].as_str() else { return Ok(None) };
+    reader.budget.charge(line.split_whitespace().count() * budget::VALUE_BYTES)?;
+    let legacy = words::parse(line, Dialect::Stack);
+    let split = words::parse(line, Dialect::Compose).or_else(|_| legacy.clone());
+    let split = split.map_err(|reason| Fault::new(reason).within(field))?;
+    let warn = |text: &str| reader.warn(format!("{key}: {field} {text}"));
+    if let Some(operator) = split.operator {
+        warn(&format!(
+            "has '{operator}', but no shell runs it: the program gets all words, while docker compose drops the rest; \
+             use sh -c '...', or put the word in quotes"
+        ));
+    }
+    if split.has_comment {
+        warn("has a comment after '#', which is dropped, while docker compose passes it on; remove it, or quote it");
+    }
+    if line.contains(yaml::NO_BREAK_SPACE) {
+        warn(
+            "has a no-break space (U+00A0), which does not separate words; type a space, or write the words as a list",
+        );
+    }
+    service[field] = json!(split.words);
+    Ok(legacy.ok().map(|legacy| legacy.words))
+}

@@ -28,6 +28,8 @@ mod decision;
 /// Timeouts for the queries of a node and of a registry. They are short, as every deployment waits for them.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for a query of a registry that nobody waits for any more.
+const ABANDONED_QUERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct TaggedQuery {
@@ -73,12 +75,7 @@ impl Api {
         };
         let resolution = match lookup.on_node_images(&self.node_images(&lookup.tag, id).await?) {
             Step::Done(resolution) => resolution,
-            Step::QueryRegistry => {
-                let digest = timeout(REGISTRY_TIMEOUT, self.registry_digest(&lookup.tag, auth)).await;
-                lookup.on_registry_digest(
-                    digest.unwrap_or_else(|_| Err(ApiError::unavailable("timed out waiting for a response"))),
-                )
-            }
+            Step::QueryRegistry => lookup.on_registry_digest(self.query_registry(&lookup.tag, auth).await),
         };
         spec.task_template.container_spec.resolved_images = resolution.images;
         Ok(resolution.warning)
@@ -125,6 +122,19 @@ impl Api {
             container.plan.service == service && matches!(container.state, ContainerState::Running { .. })
         });
         Ok(containers.into_iter().map(|container| container.image_id).collect())
+    }
+
+    /// Waits briefly for the digest of a tag. A slow query runs on, so that its failure opens the registry client's
+    /// circuit breaker. Otherwise every write in a cluster without internet would wait for the timeout.
+    async fn query_registry(&self, tag: &str, auth: Option<&RegistryAuth>) -> Result<String, ApiError> {
+        let api = self.clone();
+        let tag = tag.to_owned();
+        let auth = auth.cloned();
+        let query = async move { api.registry_digest(&tag, auth.as_ref()).await };
+        match timeout(REGISTRY_TIMEOUT, tokio::spawn(timeout(ABANDONED_QUERY_TIMEOUT, query))).await {
+            Ok(Ok(Ok(digest))) => digest,
+            _ => Err(ApiError::unavailable("timed out waiting for a response")),
+        }
     }
 
     async fn registry_digest(&self, tag: &str, auth: Option<&RegistryAuth>) -> Result<String, ApiError> {

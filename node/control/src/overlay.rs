@@ -54,7 +54,7 @@ pub struct Plan {
     pub networks: BTreeMap<ObjectId, PlannedNetwork>,
     /// Address blocks in those networks that belong to other nodes. No two blocks overlap.
     pub remote_shares: BTreeMap<Share, NodeId>,
-    /// Addresses of tasks that have ended or were lost with their nodes, and that no container has taken since.
+    /// Addresses of tasks that have ended or were replaced on a lost node, and that no container has taken since.
     /// Connections to them are reset.
     pub gone: BTreeSet<Ipv4Addr>,
     /// DNS servers for names that no network knows, for containers that do not use those of the machine. With an empty

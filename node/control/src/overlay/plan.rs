@@ -9,7 +9,7 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::LABEL_STACK;
 use shoal_protocol::spec::templates::{self, TaskContext};
 use shoal_protocol::spec::{ContainerSpec, EndpointMode, NetworkAttachment, PublishMode, ServiceSpec, TaskTemplate};
-use shoal_protocol::value::{ServiceObject, SlotTask, Value};
+use shoal_protocol::value::{ServiceObject, SlotTask, TaskReport, Value};
 use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, Record, ServiceId, TaskId, TaskState};
 
 use super::addresses::{AssignedAddresses, node_owns};
@@ -103,6 +103,7 @@ pub fn plan(
 }
 
 /// Returns the addresses of containers that have ended or were lost, unless another container has the address now.
+/// A task on a failed node is lost only once it is replaced: until then its connections may outlast the outage.
 fn released_addresses(store: &Store, plan: &Plan, health: &impl Fn(NodeId) -> Health) -> BTreeSet<Ipv4Addr> {
     let mut gone = BTreeSet::new();
     let mut in_use = BTreeSet::new();
@@ -110,15 +111,24 @@ fn released_addresses(store: &Store, plan: &Plan, health: &impl Fn(NodeId) -> He
         let is_lost = health(node).is_gone();
         let standalone = plan.networks.keys().flat_map(|network| standalone::running(store, node, *network));
         if is_lost { &mut gone } else { &mut in_use }.extend(standalone.map(|(address, _)| address));
-        for (_, report) in store.reports_of(node).filter(|(_, report)| !report.networks.is_empty()) {
+        for (id, report) in store.reports_of(node).filter(|(_, report)| !report.networks.is_empty()) {
             let of_task = report.networks.iter().filter(|(network, address)| {
                 plan.networks.contains_key(network) && node_owns(store, node, **network, **address)
             });
-            let is_gone = is_lost || report.state.is_terminal();
+            let is_awaited = || health(node) == Health::Failed && is_newest_replica(store, id, report);
+            let is_gone = is_lost && !is_awaited() || report.state.is_terminal();
             if is_gone { &mut gone } else { &mut in_use }.extend(of_task.map(|(_, address)| *address));
         }
     }
     &gone - &in_use
+}
+
+/// Returns whether a task should run and has no successor. False for a global service, whose tasks never get one on
+/// another node: its clients have to turn to the remaining tasks.
+fn is_newest_replica(store: &Store, id: TaskId, report: &TaskReport) -> bool {
+    let newest = store.slot(report.service, report.slot).and_then(|slot| slot.tasks.first());
+    matches!(report.slot, SlotName::Replica(_))
+        && newest.is_some_and(|task| task.id == id && task.desired <= TaskState::Running)
 }
 
 fn add_service(

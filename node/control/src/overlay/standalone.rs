@@ -307,6 +307,31 @@ mod tests {
     }
 
     #[test]
+    fn connections_to_a_task_on_a_failed_node_are_reset_once_it_is_replaced() {
+        let task = |id, desired| SlotTask { id: TaskId(id), node: Some(OTHER), desired, ..SlotTask::default() };
+        let old = || task(9, TaskState::Running);
+        let replica = SlotName::Replica(9);
+        for (name, health, slot, tasks, want) in [
+            ("waited for", Health::Failed, replica, vec![old()], false),
+            ("replaced", Health::Failed, replica, vec![task(10, TaskState::Running), old()], true),
+            ("shut down", Health::Failed, replica, vec![task(9, TaskState::Shutdown)], true),
+            ("global", Health::Failed, SlotName::Node(OTHER), vec![old()], true),
+            ("its node has left", Health::Left, replica, vec![old()], true),
+        ] {
+            let mut store = store(true);
+            report(&mut store, TaskState::Running, &[9]);
+            let report = TaskReport { slot, ..store.report(OTHER, TaskId(9)).unwrap().clone() };
+            let later = Stamp { lineage: 0, epoch: 9, seq: 9 };
+            store.put(Key::TaskStatus(OTHER, TaskId(9)), later, OTHER, Some(&Value::TaskReport(report))).unwrap();
+            store.put(Key::Slot(WEB, slot), later, ME, Some(&Value::Slot(Slot { tasks }))).unwrap();
+            let mut assigned = AssignedAddresses::default();
+            assigned.adopt(TaskId(70), &BTreeMap::from([(NETWORK, address(4))]));
+            let plan = plan(&store, ME, &assigned, &BTreeMap::new(), &Standalones::default(), |_| health);
+            assert_eq!(plan.gone.contains(&address(9)), want, "{name}");
+        }
+    }
+
+    #[test]
     fn reported_addresses_outside_a_nodes_shares_are_ignored() {
         let mut store = store(true);
         report(&mut store, TaskState::Running, &[9, 5, 40, 254]);

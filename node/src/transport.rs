@@ -11,8 +11,8 @@
 //! learns that the other node is there and *incompatible*.
 //!
 //! Members are dialled until there is a link. A link ends when its connection ends or when nothing was received on it
-//! for four seconds. Members that are *far* are dialled only when a stream to them is opened: see
-//! `event_loop/on_demand.rs`.
+//! for four seconds, or as long as the owner's patience with that node. Members that are *far* are dialled only when a
+//! stream to them is opened: see `event_loop/on_demand.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,6 +23,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use shoal_control::core::AccessError;
+use shoal_control::view::{PathSample, ProbeOutcome};
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::{Level, NodeId, TaskId, WallTime};
@@ -31,6 +32,7 @@ use zeroize::Zeroizing;
 
 use shoal_identity::{Membership, NodeKey};
 
+mod activity;
 mod behaviour;
 mod event_loop;
 mod framing;
@@ -43,6 +45,7 @@ mod multiaddr;
 mod protocols;
 mod rate_limiter;
 mod secret;
+mod socket;
 mod state;
 mod stream;
 pub(crate) mod wire;
@@ -114,6 +117,10 @@ pub enum TransportEvent {
     Incompatible { node: NodeId },
     /// A linked node sent a message.
     Message { from: NodeId, message: PeerMessage },
+    /// A linked node sent data on any stream, or part of a message. Reported a few times a second at most.
+    DataReceived { from: NodeId },
+    /// A new connection with an admitted node has measured the path to it. May come before the node's `Up`.
+    PathMeasured { node: NodeId, sample: PathSample },
     /// A linked node sent a kind of message that a later version added.
     Unknown {
         from: NodeId,
@@ -296,6 +303,13 @@ impl TransportHandle {
         }
     }
 
+    /// Lets the link to a node stay open through a silence of this length, unless a new connection works sooner.
+    pub fn set_patience(&self, node: NodeId, patience: Duration) {
+        if let Some(link) = self.shared.link(node) {
+            link.set_patience(patience);
+        }
+    }
+
     /// Returns the linked node that advertises an address.
     pub fn node_at(&self, address: SocketAddr) -> Option<NodeId> {
         self.peers().into_iter().find(|peer| peer.address == address).map(|peer| peer.node)
@@ -358,15 +372,14 @@ impl TransportHandle {
         }
     }
 
-    /// Dials an address with a new connection. Returns true if `node` is there and completes a handshake within
-    /// `timeout`.
-    pub async fn probe(&self, node: NodeId, address: SocketAddr, timeout: Duration) -> bool {
+    /// Dials an address with a new connection, on which `node` has to complete a handshake within `timeout`.
+    pub async fn probe(&self, node: NodeId, address: SocketAddr, timeout: Duration) -> ProbeOutcome {
         let answers = async {
             let (reply, answer) = oneshot::channel();
             self.commands.send(Command::Probe { node, address, reply }).await.ok()?;
             answer.await.ok()
         };
-        tokio::time::timeout(timeout, answers).await.ok().flatten().unwrap_or(false)
+        tokio::time::timeout(timeout, answers).await.ok().flatten().unwrap_or(ProbeOutcome::Silent)
     }
 
     /// Opens a tunnel to a linked node, for a connection to one of its tasks.
@@ -401,9 +414,10 @@ impl TransportHandle {
         let opening = async {
             let link = self.link_to(node).await.ok_or(io::ErrorKind::NotConnected)?;
             let framed = protocols::framed(&protocol, link.level);
+            let tie = link.register_stream(&protocol);
             let is_framed = framed.is_some();
             let stream = self.open_on(link.peer_id, link.connection, vec![framed.unwrap_or(protocol)]).await?;
-            Ok(PeerStream::on_link(stream, link.register_stream(), permit, is_framed))
+            Ok(PeerStream::on_link(stream, tie, permit, is_framed))
         };
         tokio::time::timeout(OPEN_TIMEOUT, opening).await.map_err(|_| io::ErrorKind::TimedOut)?
     }

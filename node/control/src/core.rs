@@ -174,6 +174,7 @@ impl Control {
         };
         let voters = control.leadership.voters().members.iter().copied().collect();
         control.nodes.handle_view_event(view::Event::Voters(voters), now.time);
+        control.nodes.update_heartbeat(control.replica.store(), now.time);
         if control.rollback.is_unverified() {
             control.leadership.handle_lease_event(lease::Event::DiskTrust(DiskTrust::Unverified), now.time);
         }
@@ -258,10 +259,15 @@ impl Control {
                 }
             }
             Event::Reserve { id, networks } => self.tasks.reserve(id, networks, now.time),
-            Event::Probed { node, request, alive } => {
-                if let Some((asker, request)) = self.nodes.probed(node, request, alive, now.time) {
-                    self.outbox.send(asker, PeerMessage::Probed { request, target: node, alive });
-                }
+            Event::Probed { node, request, outcome } => {
+                self.nodes.probed(node, request, outcome, &mut self.outbox, now.time)
+            }
+            Event::DataReceived { from } => {
+                self.nodes.handle_view_event(view::Event::DataReceived { node: from }, now.time);
+                self.nodes.confirm_alive(from, &mut self.outbox);
+            }
+            Event::PathMeasured { node, sample } => {
+                self.nodes.handle_view_event(view::Event::PathMeasured { node, sample }, now.time)
             }
             Event::Incompatible { node } => self.nodes.handle_view_event(view::Event::Incompatible { node }, now.time),
             Event::Address { node, address } => {

@@ -1,6 +1,9 @@
 //! The failure detector and its membership view. Silence or a broken connection makes a node suspect, and probes have
 //! to confirm the suspicion before the node counts as failed, as in SWIM.
 //!
+//! A node whose address refuses connections fails at once. So does a silent one on a steady LAN. On any other path,
+//! silence has to last for a grace period.
+//!
 //! A node that is slow itself does not trust its own observations. It measures how late its ticks are, does not count
 //! the time in which it could not listen as silence of others, and declares no failures for a while (after Lifeguard:
 //! Dadgar, Phillips, Currey, "Lifeguard: Local Health Awareness for More Accurate Failure Detection", arXiv
@@ -10,12 +13,15 @@
 //! The caller has to report every authenticated frame, and to make probes on fresh connections. The view does not know
 //! the consequences of its findings.
 
+mod event;
 mod health;
+mod path;
 mod probes;
 mod queries;
 mod reported_health;
 mod suspicion;
 mod ticks;
+mod timeouts;
 
 #[cfg(test)]
 mod tests;
@@ -26,12 +32,14 @@ use std::time::Duration;
 use shoal_protocol::message::Absence;
 use shoal_protocol::{NodeId, Time};
 
+pub use event::{Action, Event, PathSample, ProbeOutcome};
 pub use health::Health;
 pub use suspicion::PROBE_TIMEOUT;
 pub use ticks::TICK_EVERY;
 
 use crate::token_bucket::TokenBucket;
 use crate::topology::Topology;
+use path::Path;
 use suspicion::Suspicion;
 use ticks::Ticks;
 
@@ -84,118 +92,14 @@ const STEADY_MIN: Duration = Duration::from_secs(10);
 /// overloaded node suspects many others at once. In large clusters the burst is a quarter of the nodes.
 const ROUND_RATE_LIMIT: (u32, Duration) = (64, Duration::from_secs(1));
 
+/// Rate limit for measurements of paths, each of which costs a connection: the burst, and the refill interval.
+const MEASUREMENT_RATE_LIMIT: (u32, Duration) = (16, Duration::from_secs(1));
+
 /// Pause after a round of probes in which other nodes reached the suspect.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
 
 /// Pause after a round of probes while this node may declare no failures. As soon as it may, the next round begins.
 const IDLE_PAUSE: Duration = Duration::from_secs(30);
-
-/// An input of [`View`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
-    /// An authenticated frame of any kind arrived from a node.
-    FrameReceived {
-        /// Node that sent the frame.
-        node: NodeId,
-    },
-    /// A connection to a node was opened.
-    Connected {
-        /// Node at the other end.
-        node: NodeId,
-    },
-    /// The last connection to a node has ended.
-    Disconnected {
-        /// Node at the other end.
-        node: NodeId,
-    },
-    /// A node answered, but speaks no protocol that this one knows.
-    Incompatible {
-        /// Node that answered.
-        node: NodeId,
-    },
-    /// Another node suspects a node that it watches closely. This is only a hint to check that node at once.
-    Silent {
-        /// Node that sent the hint.
-        by: NodeId,
-        /// Node that has fallen silent.
-        node: NodeId,
-    },
-    /// The result of an [`Action::Probe`].
-    ProbeResult {
-        /// Node that was probed.
-        node: NodeId,
-        /// Request ID of the probe.
-        request: u64,
-        /// True if the node answered on a fresh connection.
-        alive: bool,
-    },
-    /// The result of an [`Action::IndirectProbe`].
-    IndirectProbeResult {
-        /// Node that made the probe.
-        by: NodeId,
-        /// Node that was probed.
-        node: NodeId,
-        /// Request ID of the probe.
-        request: u64,
-        /// True if the node answered on a fresh connection.
-        alive: bool,
-    },
-    /// A node announced that it is going away.
-    Departure {
-        /// Node that is going away.
-        node: NodeId,
-        /// True if the node will be back.
-        restarting: bool,
-    },
-    /// The members or their links changed. This node is among them.
-    Members(Topology),
-    /// The manager that this node follows tells which members are not alive.
-    Reported(BTreeMap<NodeId, Absence>),
-    /// The list of voters, the nodes whose majority grants leases, changed.
-    Voters(BTreeSet<NodeId>),
-    /// Something happened at this node that is not part of an idle cluster's routine.
-    Activity,
-    /// Time has passed; due at [`View::poll_timeout`]. Its lateness is this node's scheduling delay.
-    Tick,
-}
-
-/// An action for the daemon to perform.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
-    /// Ping a node on its open connection.
-    Ping {
-        /// Node to ping.
-        node: NodeId,
-    },
-    /// Dial a node on a fresh connection and report whether it answers, before [`PROBE_TIMEOUT`] is over.
-    Probe {
-        /// Node to probe.
-        node: NodeId,
-        /// Request ID for the result.
-        request: u64,
-    },
-    /// Ask another node to probe a node.
-    IndirectProbe {
-        /// Node that should make the probe.
-        via: NodeId,
-        /// Node to probe.
-        node: NodeId,
-        /// Request ID for the result.
-        request: u64,
-    },
-    /// Tell the managers that a node has fallen silent, as they may not watch it closely.
-    ReportSilent {
-        /// Node that has fallen silent.
-        node: NodeId,
-    },
-    /// The health of a node changed.
-    Health {
-        /// Node whose health changed.
-        node: NodeId,
-        /// New health of the node.
-        health: Health,
-    },
-}
 
 /// The state of one other node.
 #[derive(Debug, Clone)]
@@ -205,6 +109,8 @@ struct Peer {
     last_seen: Time,
     /// Time of the last ping on the present connection.
     last_ping: Option<Time>,
+    /// Time of the first ping since the last answer.
+    unanswered_ping: Option<Time>,
     /// Time at which the node announced its departure; cleared when its connection ends.
     departed_at: Option<Time>,
     suspicion: Option<Suspicion>,
@@ -221,6 +127,7 @@ impl Peer {
             health: Health::Unknown,
             last_seen: now,
             last_ping: None,
+            unanswered_ping: None,
             departed_at: None,
             suspicion: None,
             hinted_until: Time(0),
@@ -238,6 +145,11 @@ pub struct View {
     suspects: BTreeSet<NodeId>,
     /// Nodes with an open connection, including those not listed yet.
     connected: BTreeSet<NodeId>,
+    /// The paths to members and to connected nodes.
+    paths: BTreeMap<NodeId, Path>,
+    measurements: TokenBucket,
+    /// The cluster's heartbeat period; zero stands for the default.
+    heartbeat: Duration,
     voters: BTreeSet<NodeId>,
     topology: Topology,
     is_spoke: bool,
@@ -263,6 +175,9 @@ impl View {
             peers: BTreeMap::new(),
             suspects: BTreeSet::new(),
             connected: BTreeSet::new(),
+            paths: BTreeMap::new(),
+            measurements: TokenBucket::new(MEASUREMENT_RATE_LIMIT.0, MEASUREMENT_RATE_LIMIT.1),
+            heartbeat: Duration::ZERO,
             voters: BTreeSet::new(),
             topology: Topology::default(),
             is_spoke: false,
@@ -281,11 +196,15 @@ impl View {
     pub fn handle_event(&mut self, event: Event, now: Time) {
         match event {
             Event::FrameReceived { node } => self.mark_alive(node, now),
+            Event::DataReceived { node } => self.on_data(node, now),
+            Event::Pong { node } => self.on_pong(node, now),
+            Event::PathMeasured { node, sample } => self.paths.entry(node).or_default().record_sample(sample),
+            Event::Heartbeat(period) => self.heartbeat = period,
             Event::Connected { node } => self.on_connected(node, now),
             Event::Disconnected { node } => self.on_disconnected(node, now),
             Event::Incompatible { node } => self.on_incompatible(node, now),
             Event::Silent { by, node } => self.on_silent(by, node, now),
-            Event::ProbeResult { node, request, alive } => self.on_probe_result(node, request, alive, now),
+            Event::ProbeResult { node, request, outcome } => self.on_probe_result(node, request, outcome, now),
             Event::IndirectProbeResult { by, node, request, alive } => {
                 self.on_indirect_probe_result(by, node, request, alive, now)
             }
@@ -320,6 +239,10 @@ impl View {
         }
         if peer.health == Health::Suspect {
             self.last_flap = now;
+            let has_stalled = self.connected.contains(&node) && now.since(peer.last_seen) > SILENCE_MAX;
+            if has_stalled && self.ticks.are_on_time(now) {
+                self.paths.entry(node).or_default().record_stall(now);
+            }
         }
         peer.last_seen = now;
         peer.departed_at = None;
@@ -327,6 +250,13 @@ impl View {
         let health = if peer.is_incompatible { Health::Incompatible } else { Health::Alive };
         self.recent_suspects.remove(&node);
         self.set_health(node, health);
+    }
+
+    fn on_data(&mut self, node: NodeId, now: Time) {
+        // A daemon that has announced its departure still finishes its clients' transfers.
+        if self.peers.get(&node).is_some_and(|peer| peer.departed_at.is_none()) {
+            self.mark_alive(node, now);
+        }
     }
 
     fn on_incompatible(&mut self, node: NodeId, now: Time) {
@@ -341,6 +271,8 @@ impl View {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         peer.departed_at = None;
         peer.last_ping = None;
+        peer.unanswered_ping = None;
+        peer.last_seen = now; // the time without a link was no stall
         peer.is_incompatible = false;
         self.mark_alive(node, now);
     }
@@ -351,6 +283,10 @@ impl View {
         peer.departed_at = None;
         match peer.health {
             Health::Alive => self.suspect(node, now),
+            // Its address may refuse by now.
+            Health::Suspect if peer.suspicion.as_ref().is_some_and(|suspicion| suspicion.is_in_grace) => {
+                self.start_probe_round(node, now)
+            }
             Health::Unknown
             | Health::Suspect
             | Health::Failed
@@ -369,13 +305,14 @@ impl View {
         self.set_health(node, health);
     }
 
-    fn on_probe_result(&mut self, node: NodeId, request: u64, alive: bool, now: Time) {
-        if alive {
+    fn on_probe_result(&mut self, node: NodeId, request: u64, outcome: ProbeOutcome, now: Time) {
+        if outcome == ProbeOutcome::Answered {
             return self.mark_alive(node, now);
         }
         let suspicion = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut());
         if let Some(suspicion) = suspicion.filter(|suspicion| suspicion.request == request) {
             suspicion.record_direct(false);
+            suspicion.is_refused = outcome == ProbeOutcome::Refused;
             self.evaluate_suspect(node, now);
         }
     }
@@ -383,7 +320,7 @@ impl View {
     fn on_indirect_probe_result(&mut self, by: NodeId, node: NodeId, request: u64, alive: bool, now: Time) {
         let suspicion = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut());
         if let Some(suspicion) = suspicion.filter(|suspicion| suspicion.request == request) {
-            suspicion.record_indirect(by, alive);
+            suspicion.record_indirect(by, alive, now);
             self.evaluate_suspect(node, now);
         }
     }
@@ -403,6 +340,7 @@ impl View {
             let slowdown = if self.is_watched(node, now) { 1 } else { UNWATCHED_SLOWDOWN };
             self.tick_peer(node, slowdown, now);
             self.ping_if_due(node, slowdown, now);
+            self.measure_if_due(node, now);
         }
     }
 
@@ -438,6 +376,7 @@ impl View {
         // A ping is due if the next tick would be too late for it.
         if peer.last_ping.is_none_or(|at| now.since(at) + self.ticks.period(now) > interval + TICK_EVERY / 2) {
             peer.last_ping = Some(now);
+            peer.unanswered_ping.get_or_insert(now);
             self.actions.push_back(Action::Ping { node });
         }
     }

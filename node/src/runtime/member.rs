@@ -5,10 +5,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use shoal_control::core::{Action, Control, Event, PersistBatch, RequestId, TelemetryBatch};
+use shoal_control::dialer::HANDSHAKE_TIMEOUT;
 use shoal_control::discovery;
 use shoal_control::drain::{DrainOutcome, DrainRequest};
 use shoal_control::overlay::Attachment;
 use shoal_control::task::DriverReport;
+use shoal_control::view::ProbeOutcome;
 use shoal_identity::Membership;
 use shoal_protocol::spec::PublishedPort;
 use shoal_protocol::token::Role;
@@ -39,9 +41,6 @@ use drain::Drainer;
 use event_publisher::EventPublisher;
 use peer_discovery::PeerDiscovery;
 use port_errors::by_number;
-
-/// Timeout for a probe over a new connection.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Upper bound on events that wait for the loop.
 pub(super) const EVENTS_MAX: usize = 1024;
@@ -284,7 +283,8 @@ impl Member {
                 Action::Reply { request, result } => self.reply(request, result),
                 Action::Driver { task, call } => self.agent.call(task, call),
                 Action::Adopt { task } => self.agent.adopt(task),
-                Action::Probe { node, address, request } => self.probe(node, address, request),
+                Action::Probe { node, address, request, timeout } => self.probe(node, address, request, timeout),
+                Action::MeasurePath { node, address } => self.measure_path(node, address),
                 Action::Overlay(plan) => self.shells.overlay.apply(*plan),
                 Action::OpenNetworks(attachments) => self.open_networks(attachments),
                 Action::Routes { ingress, host } => self.ingress.apply(ingress, host),
@@ -351,19 +351,25 @@ impl Member {
         });
     }
 
-    fn probe(&self, node: NodeId, address: Option<SocketAddr>, request: u64) {
+    fn probe(&self, node: NodeId, address: Option<SocketAddr>, request: u64, timeout: Duration) {
         let transport = self.transport.clone();
         let sender = self.shells.events.clone();
         let probed = self.telemetry.probe_recorder();
         tokio::spawn(async move {
-            let alive = match address {
-                Some(address) => transport.probe(node, address, PROBE_TIMEOUT).await,
-                None => false,
+            let outcome = match address {
+                Some(address) => transport.probe(node, address, timeout).await,
+                None => ProbeOutcome::Silent,
             };
-            probed(node, alive);
+            probed(node, outcome == ProbeOutcome::Answered);
             // The loop may have ended meanwhile.
-            let _ = sender.send(Event::Probed { node, request, alive }).await;
+            let _ = sender.send(Event::Probed { node, request, outcome }).await;
         });
+    }
+
+    fn measure_path(&self, node: NodeId, address: Option<SocketAddr>) {
+        let Some(address) = address else { return };
+        let transport = self.transport.clone();
+        tokio::spawn(async move { transport.probe(node, address, HANDSHAKE_TIMEOUT).await });
     }
 
     fn set_peers(

@@ -15,6 +15,7 @@ use libp2p::swarm::{self, ConnectionId, NetworkBehaviour, Stream, StreamProtocol
 use libp2p::{PeerId, connection_limits, noise, tcp, yamux};
 use shoal_control::dialer::{DIAL_TIMEOUT, Dialer, HANDSHAKE_TIMEOUT};
 use shoal_control::quota::Limits;
+use shoal_control::view::ProbeOutcome;
 use shoal_identity::{Certificate, NodeKey};
 use shoal_network::fair_semaphore::{FairSemaphore, Permit};
 use shoal_protocol::{Level, NodeId};
@@ -29,6 +30,7 @@ use super::link::{Link, Peer};
 use super::multiaddr::{multiaddr, public_key, socket_address};
 use super::protocols::{API, CONTROL, DATAGRAMS, FRAMED, HELLO, JOIN, PACKETS, RENEW, SECRET, TUNNEL, names};
 use super::rate_limiter::RateLimiter;
+use super::socket::Sockets;
 use super::state::{Admission, SharedState};
 use super::stream::PeerStream;
 use super::wire::Purpose;
@@ -39,6 +41,7 @@ mod connection;
 mod dial;
 mod link_streams;
 mod on_demand;
+mod stalls;
 
 pub(crate) use admission::outdated_message;
 use connection::{Connection, State};
@@ -84,8 +87,8 @@ pub(super) enum Command {
     Open { peer: PeerId, connection: ConnectionId, protocols: Vec<StreamProtocol>, reply: OpenReply },
     /// Dials a far member. Drops `reply` once there is a link or the attempt has failed.
     Link { node: NodeId, reply: oneshot::Sender<()> },
-    /// Dials a new connection and replies true if the node completes a handshake.
-    Probe { node: NodeId, address: SocketAddr, reply: oneshot::Sender<bool> },
+    /// Dials a new connection and replies whether the node completes a handshake.
+    Probe { node: NodeId, address: SocketAddr, reply: oneshot::Sender<ProbeOutcome> },
     /// Dials a node in order to join.
     Join { address: SocketAddr, reply: oneshot::Sender<io::Result<(PeerId, ConnectionId)>> },
     /// Closes a connection.
@@ -102,6 +105,8 @@ enum TaskEvent {
     Control { connection: ConnectionId, stream: Stream, level: Level },
     /// A link ended, perhaps because the peer violated the protocol.
     LinkEnded { link: Arc<Link>, violation: Option<String> },
+    /// The link to a node is stalled.
+    LinkStalled(NodeId),
     /// A joining node was served.
     JoinServed { connection: ConnectionId, source: IpAddr, admitted: bool },
     /// The connection is not needed any more.
@@ -120,6 +125,7 @@ type Libp2pEvent = swarm::SwarmEvent<BehaviourEvent>;
 
 struct EventLoop {
     swarm: Swarm<Behaviour>,
+    sockets: Sockets,
     shared: Arc<SharedState>,
     events: mpsc::Sender<TransportEvent>,
     outbox: VecDeque<(TransportEvent, Permit<NodeId>)>,
@@ -164,13 +170,15 @@ pub(super) fn start(
     let admission = Admission::new(membership)?;
     let incarnation = u64::from_le_bytes(shoal_identity::random()?);
     let shared = SharedState::new(key.public_key(), listen, advertise, incarnation, clock, admission);
-    let mut swarm = build_swarm(&key)?;
+    let sockets = Sockets::default();
+    let mut swarm = build_swarm(&key, sockets.clone())?;
     swarm
         .listen_on(multiaddr(listen))
         .map_err(|error| TransportError::Listen { address: listen, source: io::Error::other(error) })?;
     let (task_events, task_receiver) = mpsc::channel(TASK_EVENTS_MAX);
     let service = EventLoop {
         swarm,
+        sockets,
         shared: shared.clone(),
         events,
         outbox: VecDeque::new(),
@@ -197,7 +205,7 @@ pub(super) fn start(
 }
 
 /// Creates libp2p's `Swarm`, which does not listen yet.
-pub(super) fn build_swarm(key: &NodeKey) -> Result<Swarm<Behaviour>, TransportError> {
+pub(super) fn build_swarm(key: &NodeKey, sockets: Sockets) -> Result<Swarm<Behaviour>, TransportError> {
     let pair = key.libp2p();
     let noise = noise::Config::new(&pair).map_err(|error| TransportError::Noise(error.to_string()))?;
     let mut yamux = yamux::Config::default();
@@ -205,6 +213,7 @@ pub(super) fn build_swarm(key: &NodeKey) -> Result<Swarm<Behaviour>, TransportEr
     let tcp = tcp::tokio::Transport::new(tcp::Config::new().nodelay(true));
     let transport = TransportTimeout::with_outgoing_timeout(tcp, DIAL_TIMEOUT)
         .and_then(dial::wait_for_first_bytes)
+        .and_then(move |stream, _| std::future::ready(sockets.register(stream)))
         .upgrade(Version::V1Lazy)
         .authenticate(noise)
         .multiplex(yamux)
@@ -269,7 +278,7 @@ impl EventLoop {
                 let reason = error.to_string();
                 if let Some((address, dial)) = self.dialling.remove(&connection_id) {
                     tracing::debug!(%address, %reason, "failed to dial a node");
-                    self.dial_failed(address, dial, io::Error::new(io::ErrorKind::ConnectionRefused, reason));
+                    self.dial_failed(address, dial, io::Error::new(dial::error_kind(&error), reason));
                 }
             }
             Libp2pEvent::IncomingConnectionError { send_back_addr, error, .. } => {
@@ -322,8 +331,10 @@ impl EventLoop {
                 self.close(link.connection);
                 if self.shared.link(node).is_none() {
                     self.dialer.unlinked(node, self.time());
+                    self.close_draining(node);
                 }
             }
+            TaskEvent::LinkStalled(node) => self.redial(node),
             TaskEvent::JoinServed { connection, source, admitted } => {
                 if admitted {
                     self.limiter.refund(source);
@@ -345,7 +356,7 @@ impl EventLoop {
                 }
             }
             Command::Link { node, reply } => self.link_on_demand(node, reply),
-            Command::Probe { node, address, reply } => self.probe(node, address, reply),
+            Command::Probe { node, address, reply } => self.probe(node, address, Some(reply)),
             Command::Join { address, reply } => self.dial(address, Dial::Join(reply)),
             Command::Close { connection } => self.close(connection),
         }

@@ -2,6 +2,9 @@
 //!
 //! Links to the same node never overlap: the reader of a link waits for that of its predecessor before it reports
 //! anything. So the owner always sees `Up`, messages and `Down` of a node in this order.
+//!
+//! A link that is replaced *drains*: its connection stays until its tunnels and API calls have ended, since it may only
+//! be waiting for TCP's next retransmission.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,8 +12,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
-use libp2p::PeerId;
 use libp2p::swarm::ConnectionId;
+use libp2p::{PeerId, StreamProtocol};
 use parking_lot::Mutex;
 use shoal_control::quota::Limits;
 use shoal_identity::Certificate;
@@ -22,7 +25,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::stream::PeerStream;
+use super::activity::Activity;
+use super::protocols::{DATAGRAMS, PACKETS};
+use super::stream::{LinkTie, PeerStream};
 use super::wire::{self, LENGTH_BYTES};
 use super::{Priority, TransportEvent};
 
@@ -44,8 +49,11 @@ const READ_BYTES: usize = 8 << 10;
 /// Interval after which a keep-alive is sent on an idle link.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time without received data after which a link is closed and dialled again.
+/// Time without received data after which a link is closed and dialled again, unless the owner is more patient.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(4);
+
+/// Upper bound on that time, however patient the owner is. TCP hardly retransmits any more by then.
+const PATIENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Silence is measured in steps of this length. It exceeds [`KEEPALIVE_INTERVAL`], so no step elapses on a healthy
 /// link.
@@ -91,7 +99,13 @@ pub(super) struct Link {
     bulk: mpsc::Sender<Queued>,
     queued: Arc<AtomicUsize>,
     closing: CancellationToken,
+    /// Cancelled when the link is replaced or closed.
+    retired: CancellationToken,
     replaced: AtomicBool,
+    activity: Arc<Activity>,
+    /// Time without received data after which the link is closed.
+    patience: Mutex<Duration>,
+    stalled: AtomicBool,
     /// When the last stream was opened on the link; `None` if none was.
     last_stream: Mutex<Option<Instant>>,
     started: Instant,
@@ -130,6 +144,7 @@ impl Link {
     ) -> (Arc<Self>, Queues) {
         let (high, high_queue) = mpsc::channel(QUEUE_FRAMES_MAX);
         let (bulk, bulk_queue) = mpsc::channel(QUEUE_FRAMES_MAX);
+        let closing = CancellationToken::new();
         let link = Self {
             connection,
             peer_id,
@@ -140,7 +155,11 @@ impl Link {
             high,
             bulk,
             queued: Arc::default(),
-            closing: CancellationToken::new(),
+            retired: closing.child_token(),
+            closing,
+            activity: Arc::default(),
+            patience: Mutex::new(SILENCE_MAX),
+            stalled: AtomicBool::new(false),
             replaced: AtomicBool::new(false),
             last_stream: Mutex::default(),
             started: Instant::now(),
@@ -170,6 +189,16 @@ impl Link {
         self.round_trip_us.store((round_trip.as_micros() as u64).max(1), Ordering::Relaxed);
     }
 
+    /// Sets the silence after which the link is closed.
+    pub(super) fn set_patience(&self, patience: Duration) {
+        *self.patience.lock() = patience.clamp(SILENCE_MAX, PATIENCE_MAX);
+    }
+
+    /// Returns true if the link is silent, and stays open only until another connection works.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stalled.load(Ordering::Relaxed)
+    }
+
     /// Queues a frame. Returns false and drops the frame if the queue is full.
     pub(super) fn send(&self, frame: Bytes, priority: Priority) -> bool {
         let (queue, limit) = match priority {
@@ -186,10 +215,11 @@ impl Link {
         self.closing.cancel();
     }
 
-    /// Records that a stream was opened. Returns a token that is cancelled when the link closes.
-    pub(super) fn register_stream(&self) -> CancellationToken {
+    /// Records that a stream was opened. Streams of packets do not drain, as their senders simply open new ones.
+    pub(super) fn register_stream(&self, protocol: &StreamProtocol) -> LinkTie {
         *self.last_stream.lock() = Some(Instant::now());
-        self.closing.clone()
+        let ended = if [PACKETS, DATAGRAMS].contains(protocol) { &self.retired } else { &self.closing };
+        LinkTie { ended: ended.clone(), activity: self.activity.clone() }
     }
 
     /// Returns true if a stream was opened within this time.
@@ -197,10 +227,11 @@ impl Link {
         self.last_stream.lock().is_some_and(|at| at.elapsed() < time)
     }
 
-    /// Ends the link because another one to the same process replaces it. The owner gets no event.
-    pub(super) fn replace(&self) {
+    /// Drains the link because another one to the same process replaces it. The owner gets no event.
+    pub(super) fn replace(&self, successor: &Self) {
+        successor.set_patience(*self.patience.lock());
         self.replaced.store(true, Ordering::SeqCst);
-        self.closing.cancel();
+        self.retired.cancel();
     }
 
     /// Returns true if a new connection to the same node replaces this link.
@@ -216,20 +247,21 @@ impl Link {
     }
 
     /// Spawns the link's tasks. The returned task ends after the link's last event was delivered, and returns true if
-    /// that was `Down`.
+    /// that was `Down`. `redial` is called repeatedly while the link is stalled.
     pub(super) fn run<E, F>(
         self: &Arc<Self>,
         stream: PeerStream,
         queues: Queues,
         predecessor: Option<JoinHandle<bool>>,
         events: mpsc::Sender<TransportEvent>,
+        redial: impl Fn() + Send + Sync + 'static,
         ended: E,
     ) -> JoinHandle<bool>
     where
         E: FnOnce(Arc<Link>, Option<String>) -> F + Send + 'static,
         F: Future<Output = ()> + Send,
     {
-        let (reader, writer) = tokio::io::split(stream);
+        let (mut reader, writer) = tokio::io::split(stream);
         let link = self.clone();
         let writing = tokio::spawn(link.clone().write(writer, queues));
         tokio::spawn(async move {
@@ -241,12 +273,17 @@ impl Link {
                 let Peer { certificate: Certificate { node, granted, .. }, advertise, incarnation, .. } = link.peer;
                 let _ = events.send(TransportEvent::Up { node, granted, address: advertise, incarnation }).await;
             }
-            let closing = link.closing.clone();
-            let violation = tokio::select! {
-                violation = link.read(reader, &events) => violation,
-                () = closing.cancelled() => None,
-            };
-            closing.cancel();
+            let violation = link.retired.run_until_cancelled(link.read(&mut reader, &events, redial)).await.flatten();
+            if link.replaced.load(Ordering::SeqCst) && link.has_streams() && violation.is_none() {
+                tokio::spawn(async move {
+                    link.closing.run_until_cancelled(link.drain(&mut reader)).await;
+                    link.close();
+                    writing.abort();
+                    ended(link, None).await;
+                });
+                return false;
+            }
+            link.close();
             writing.abort();
             let node = link.peer.certificate.node;
             ended(link.clone(), violation).await;
@@ -259,28 +296,46 @@ impl Link {
     }
 
     /// Reads messages until the stream ends. Returns the violation if the peer broke the protocol.
-    async fn read(&self, mut reader: ReadHalf<PeerStream>, events: &mpsc::Sender<TransportEvent>) -> Option<String> {
+    async fn read(
+        &self,
+        reader: &mut ReadHalf<PeerStream>,
+        events: &mpsc::Sender<TransportEvent>,
+        redial: impl Fn(),
+    ) -> Option<String> {
+        let from = self.peer.certificate.node;
         let mut buffer = BytesMut::new();
         let mut silence = Duration::ZERO;
         loop {
             buffer.reserve(READ_BYTES);
             let started = Instant::now();
-            match tokio::time::timeout(SILENCE_STEP, reader.read_buf(&mut buffer)).await {
-                Err(_) => {
+            let read = tokio::select! {
+                read = tokio::time::timeout(SILENCE_STEP, reader.read_buf(&mut buffer)) => Some(read),
+                () = self.activity.reported() => None,
+            };
+            let has_read = read.is_some();
+            match read {
+                None => events.send(TransportEvent::DataReceived { from }).await.ok()?,
+                Some(Err(_)) => {
                     silence += counted_silence(started.elapsed());
-                    if silence >= SILENCE_MAX {
+                    let patience = *self.patience.lock();
+                    if silence >= patience {
                         return None;
+                    }
+                    if silence > HEALTHY_SILENCE_MAX && patience > SILENCE_MAX {
+                        self.stalled.store(true, Ordering::Relaxed);
+                        redial();
                     }
                     continue;
                 }
-                Ok(Err(_)) | Ok(Ok(0)) => return None,
-                Ok(Ok(_)) => silence = Duration::ZERO,
+                Some(Ok(Err(_) | Ok(0))) => return None,
+                Some(Ok(Ok(_))) => {}
             }
+            silence = Duration::ZERO;
+            self.stalled.store(false, Ordering::Relaxed);
             self.last_read_ms.store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
             loop {
                 match take_message(&mut buffer) {
                     Ok(Some(received)) => {
-                        let from = self.peer.certificate.node;
                         let event = match received {
                             Received::Known(message) => TransportEvent::Message { from, message },
                             Received::Unknown(number) => TransportEvent::Unknown { from, number },
@@ -293,7 +348,30 @@ impl Link {
                     Err(violation) => return Some(violation),
                 }
             }
+            if has_read && !buffer.is_empty() {
+                self.activity.record(); // a long message is arriving
+            }
         }
+    }
+
+    /// Returns once the streams of a replaced link have ended, or its connection has. Late messages are discarded, as
+    /// newer ones have overtaken them.
+    async fn drain(&self, reader: &mut ReadHalf<PeerStream>) {
+        // TCP doubles its timeout, so a connection stalls for up to twice as long as the outage.
+        let limit = *self.patience.lock() * 2;
+        let mut discarded = vec![0; READ_BYTES];
+        let mut used_at = Instant::now();
+        // The last bytes of a stream may still be on their way after it was dropped here.
+        while used_at.elapsed() < limit {
+            let Ok(Ok(1..)) = tokio::time::timeout(limit, reader.read(&mut discarded)).await else { return };
+            if self.has_streams() {
+                used_at = Instant::now();
+            }
+        }
+    }
+
+    fn has_streams(&self) -> bool {
+        Arc::strong_count(&self.activity) > 1
     }
 
     async fn write(self: Arc<Self>, mut writer: WriteHalf<PeerStream>, mut queues: Queues) {

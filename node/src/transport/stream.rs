@@ -1,6 +1,7 @@
 //! [`PeerStream`], the byte stream to another node that tunnels, packets and API calls use.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::{fmt, io};
 
@@ -11,6 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::compat::FuturesAsyncReadCompatExt;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
+use super::activity::Activity;
 use super::framing::Framed;
 
 /// A stream to another node: ordered bytes in both directions, authenticated and encrypted, with backpressure. Shutting
@@ -20,6 +22,13 @@ pub struct PeerStream {
     inner: Box<dyn Duplex>,
     gone: CancellationToken,
     _permit: Option<Permit<NodeId>>,
+}
+
+/// What ties a stream to its link.
+pub(super) struct LinkTie {
+    /// Cancelled when the stream has to end.
+    pub(super) ended: CancellationToken,
+    pub(super) activity: Arc<Activity>,
 }
 
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -32,10 +41,10 @@ impl PeerStream {
         Self { inner: Box::new(stream.compat()), gone: CancellationToken::new(), _permit: None }
     }
 
-    /// Returns a stream that fails once `ended` is cancelled. Without that, streams of a dead connection would hang:
+    /// Returns a stream that fails once its link has ended. Without that, streams of a dead connection would hang:
     /// libp2p tries to send what is left before it closes the connection, which may take minutes to fail.
-    pub(super) fn on_link(stream: Stream, ended: CancellationToken, permit: Permit<NodeId>, is_framed: bool) -> Self {
-        let stream = Cancellable::new(stream.compat(), ended);
+    pub(super) fn on_link(stream: Stream, link: LinkTie, permit: Permit<NodeId>, is_framed: bool) -> Self {
+        let stream = Cancellable::new(stream.compat(), link);
         let gone = CancellationToken::new();
         let inner: Box<dyn Duplex> =
             if is_framed { Box::new(Framed::new(stream, gone.clone())) } else { Box::new(stream) };
@@ -80,6 +89,9 @@ impl AsyncWrite for PeerStream {
 struct Cancellable<S> {
     inner: S,
     ended: Cancellation,
+    activity: Arc<Activity>,
+    /// True if the last read found no data.
+    was_empty: bool,
 }
 
 /// One future for each half of the stream, as two tasks may poll the halves and a future wakes only one of them.
@@ -90,12 +102,12 @@ struct Cancellation {
 }
 
 impl<S> Cancellable<S> {
-    fn new(inner: S, ended: CancellationToken) -> Self {
+    fn new(inner: S, LinkTie { ended, activity }: LinkTie) -> Self {
         let ended = Cancellation {
             reader: Box::pin(ended.clone().cancelled_owned()),
             writer: Box::pin(ended.cancelled_owned()),
         };
-        Self { inner, ended }
+        Self { inner, ended, activity, was_empty: false }
     }
 
     /// Turns a pending operation into an error once the link has ended.
@@ -117,15 +129,23 @@ impl<S> Cancellable<S> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for Cancellable<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
         let polled = Pin::new(&mut self.inner).poll_read(cx, buffer);
+        // A slow reader finds buffered data long after the peer has died, so only data that was waited for counts.
+        if std::mem::replace(&mut self.was_empty, polled.is_pending()) && buffer.filled().len() > before {
+            self.activity.record();
+        }
         self.fail_if_cancelled(polled, |ended| &mut ended.reader, cx)
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Cancellable<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let polled = Pin::new(&mut self.inner).poll_write(cx, bytes);
-        self.fail_if_cancelled(polled, |ended| &mut ended.writer, cx)
+        // Checked first, as a connection that drains would still accept the bytes.
+        match self.fail_if_cancelled(Poll::Pending, |ended| &mut ended.writer, cx) {
+            Poll::Pending => Pin::new(&mut self.inner).poll_write(cx, bytes),
+            failed @ Poll::Ready(_) => failed,
+        }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -155,7 +175,7 @@ mod tests {
         let (near, mut far) = tokio::io::duplex(4);
         far.write_all(b"left").await.unwrap();
         let token = CancellationToken::new();
-        let mut stream = Cancellable::new(near, token.clone());
+        let mut stream = Cancellable::new(near, LinkTie { ended: token.clone(), activity: Arc::default() });
         stream.write_all(b"full").await.unwrap();
         (stream, far, token)
     }

@@ -35,11 +35,13 @@ mod roles;
 mod specs;
 pub mod trace;
 pub mod upgrades;
+mod uplinks;
 pub mod workload;
 
 pub use counts::Counts;
 pub use host::{BROKEN_IMAGE, CRASHING_IMAGE, JOB_IMAGE};
 pub use specs::{create, spec};
+pub use uplinks::Uplink;
 
 use host::Host;
 
@@ -133,6 +135,10 @@ pub struct Sim {
     /// The place of each node among the hosts.
     places: BTreeMap<NodeId, usize>,
     cut: BTreeSet<usize>,
+    /// The uplinks of the hosts that are not on the common LAN.
+    uplinks: BTreeMap<usize, Uplink>,
+    /// The end of each host's latest outage.
+    outages: BTreeMap<usize, Time>,
     /// Directions of links in which no message arrives: sender, receiver.
     mute: BTreeSet<(usize, usize)>,
     /// Number of the present connection between two hosts. Messages of an earlier connection are lost.
@@ -178,6 +184,8 @@ impl Sim {
             hosts: Vec::new(),
             places: BTreeMap::new(),
             cut: BTreeSet::new(),
+            uplinks: BTreeMap::new(),
+            outages: BTreeMap::new(),
             mute: BTreeSet::new(),
             links: BTreeMap::new(),
             refused: BTreeMap::new(),
@@ -294,6 +302,7 @@ impl Sim {
     }
 
     fn connect(&mut self, a: usize, b: usize) {
+        self.report_link_path(a, b);
         for (at, peer) in [(a, b), (b, a)] {
             let up = Event::PeerUp { node: self.hosts[peer].id, granted: self.shown(at, peer) };
             let life = self.hosts[at].life;
@@ -441,7 +450,8 @@ impl Sim {
                     self.part_from_older(index, trust.level);
                     self.trust(index, trust);
                 }
-                Action::Probe { node, request, .. } => self.probe(index, node, request),
+                Action::Probe { node, request, timeout, .. } => self.probe(index, node, request, timeout),
+                Action::MeasurePath { node, .. } => self.measure_path(index, node),
                 Action::RotateKeys => self.rotate(index),
                 Action::BeginLineage => self.succeed(index),
                 Action::Removed => self.hosts[index].crash(true),

@@ -177,22 +177,12 @@ impl Sim {
             delay += self.random.random_range(100..1_000);
         }
         // A connection preserves the order of its messages.
-        let at = (self.now + Duration::from_millis(delay)).max(self.hosts[from].last_arrival(peer));
+        let at = (self.now + self.transit(from, peer) + Duration::from_millis(delay))
+            .max(self.hosts[from].last_arrival(peer));
         self.hosts[from].set_last_arrival(peer, at);
         let event = Box::new(Event::Message { from: self.hosts[from].id, message });
         let life = self.hosts[peer].life;
         let link = self.link(from, peer);
         self.queue(at.since(self.now), peer, MemberEvent::Said { life, link, from, event });
-    }
-
-    pub(super) fn probe(&mut self, from: usize, node: NodeId, request: u64) {
-        let peer = self.places.get(&node).copied();
-        let alive = peer
-            .is_some_and(|peer| self.hosts[peer].is_running() && !self.hosts[peer].paused && self.linked(from, peer));
-        let refused = peer.is_some_and(|peer| !self.hosts[peer].is_running() && self.linked(from, peer));
-        let after = Duration::from_millis(if alive || refused { 10 } else { 500 });
-        let event = Box::new(Event::Probed { node, request, alive });
-        let life = self.hosts[from].life;
-        self.queue(after, from, MemberEvent::Event { life, event });
     }
 }

@@ -18,12 +18,11 @@ const END: &str = "<!-- fields: end -->";
 
 /// Fields that are accepted, stored and shown, but have no effect. Fields that are refused because of their type are
 /// found through the type.
-const KEPT: [&str; 19] = [
+const KEPT: [&str; 17] = [
     "CheckDuplicate",
     "Consistency",
     "DataPathAddr",
     "DataPathPort",
-    "Dispatcher.HeartbeatPeriod",
     "DriverOpts",
     "Isolation",
     "NodeSpec.Name",
@@ -34,7 +33,6 @@ const KEPT: [&str; 19] = [
     "Raft.LogEntriesForSlowFollowers",
     "Raft.SnapshotInterval",
     "SELinuxContext.Disable",
-    "Spec.Dispatcher",
     "Spec.Labels",
     "Spec.Name",
     "Spec.Raft",

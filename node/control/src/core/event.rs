@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::lease::LeaseMessage;
@@ -19,6 +20,7 @@ use crate::overlay::standalone::Standalone;
 use crate::routes::RouteTable;
 use crate::stale_state::lineage_switch::LostChanges;
 use crate::task::{DriverCall, DriverReport, FoundContainer};
+use crate::view::{PathSample, ProbeOutcome};
 
 /// The number of a write that waits for its answer. The caller chooses it.
 pub type RequestId = u64;
@@ -99,8 +101,20 @@ pub enum Event {
         node: NodeId,
         /// The number in [`Action::Probe`].
         request: u64,
-        /// True if the node answered on a new connection.
-        alive: bool,
+        /// How the probe ended.
+        outcome: ProbeOutcome,
+    },
+    /// Bytes that are no complete message arrived from a connected node, on any stream.
+    DataReceived {
+        /// The node that sent them.
+        from: NodeId,
+    },
+    /// A new connection has measured the network path to a node.
+    PathMeasured {
+        /// The node at the other end.
+        node: NodeId,
+        /// The measurement.
+        sample: PathSample,
     },
     /// The gossip layer learned the address of a node.
     Address {
@@ -127,7 +141,14 @@ impl Event {
     /// Returns whether the event happens in an idle cluster, too. Any other one makes a node tick more often.
     pub(super) fn is_routine(&self) -> bool {
         let Self::Message { message, .. } = self else {
-            return matches!(self, Self::Tick | Self::ContainersFound(_) | Self::Standalone(_));
+            return matches!(
+                self,
+                Self::Tick
+                    | Self::DataReceived { .. }
+                    | Self::PathMeasured { .. }
+                    | Self::ContainersFound(_)
+                    | Self::Standalone(_)
+            );
         };
         matches!(
             message,
@@ -185,7 +206,7 @@ pub enum Action {
         /// The task that the container belongs to.
         task: TaskId,
     },
-    /// Open a new connection to a node, then report [`Event::IndirectProbeResult`].
+    /// Open a new connection to a node, then report [`Event::Probed`].
     Probe {
         /// The node to connect to.
         node: NodeId,
@@ -193,6 +214,15 @@ pub enum Action {
         address: Option<SocketAddr>,
         /// The number to repeat in the event.
         request: u64,
+        /// The time after which the probe is given up.
+        timeout: Duration,
+    },
+    /// Open a new connection to a node, only for the [`Event::PathMeasured`] that follows if it works.
+    MeasurePath {
+        /// The node to connect to.
+        node: NodeId,
+        /// Its address, if known.
+        address: Option<SocketAddr>,
     },
     /// Forward published ports according to these tables. They replace the previous ones.
     Routes {

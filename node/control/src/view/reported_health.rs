@@ -49,6 +49,7 @@ impl View {
             topology.members().filter(|node| *node != me && topology.are_linked(me, *node)).collect();
         self.peers.retain(|node, _| linked.contains(node));
         self.recent_suspects.retain(|node, _| linked.contains(node));
+        self.paths.retain(|node, _| topology.is_member(*node) || self.connected.contains(node));
         self.suspects.retain(|node| linked.contains(node));
         for node in linked {
             self.peers.entry(node).or_insert_with(|| Peer::new(now));

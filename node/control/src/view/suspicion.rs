@@ -7,9 +7,13 @@ use std::time::Duration;
 
 use shoal_protocol::{NodeId, Time};
 
-/// Time limit for the probes of one round. After it, a missing result of this node's own probe means that the suspect
-/// did not answer, and a missing result of a helper means nothing.
-pub const PROBE_TIMEOUT: Duration = Duration::from_millis(650);
+/// Timeout for a probe on a steady LAN, and for any probe on behalf of another node, which has to know how long to
+/// wait.
+pub const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
+
+/// Time by which a round outlasts its slowest probe. After it, a missing result of this node's own probe means that the
+/// suspect did not answer, and a missing result of a helper means nothing.
+pub(super) const ROUND_MARGIN: Duration = Duration::from_millis(50);
 
 /// Number of other nodes that are asked to probe the suspect as well.
 pub(super) const INDIRECT_PROBES: usize = 2;
@@ -38,6 +42,7 @@ pub(super) struct Suspicion {
     pub(super) since: Time,
     /// Request ID of the present round.
     pub(super) request: u64,
+    pub(super) round_began: Time,
     /// Time at which the present round ends.
     pub(super) deadline: Time,
     /// Time at which the next round starts, if the present one was inconclusive and another would be too early now.
@@ -46,6 +51,12 @@ pub(super) struct Suspicion {
     pub(super) is_idle: bool,
     /// True if a helper reached the suspect in the last round that ended.
     pub(super) is_reached_by_others: bool,
+    /// Time at which a helper last reached the suspect.
+    pub(super) reached_at: Time,
+    /// True if the suspect's address refused this node's probe of the present round.
+    pub(super) is_refused: bool,
+    /// True if no node has reached the suspect, and the next round waits for the end of its grace period.
+    pub(super) is_in_grace: bool,
     /// Number of rounds in which this node's own probe failed, including the present one.
     failures: u32,
     direct: Option<bool>,
@@ -57,19 +68,32 @@ impl Suspicion {
         Self {
             since: now,
             request: 0,
+            round_began: now,
             deadline: now,
             next_round_at: None,
             is_idle: false,
             is_reached_by_others: false,
+            reached_at: Time(0),
+            is_refused: false,
+            is_in_grace: false,
             failures: 0,
             direct: None,
             helpers: BTreeMap::new(),
         }
     }
 
-    pub(super) fn begin_round(&mut self, request: u64, helpers: impl IntoIterator<Item = NodeId>, now: Time) {
+    pub(super) fn begin_round(
+        &mut self,
+        request: u64,
+        helpers: impl IntoIterator<Item = NodeId>,
+        timeout: Duration,
+        now: Time,
+    ) {
         self.request = request;
-        self.deadline = now + PROBE_TIMEOUT;
+        self.round_began = now;
+        self.deadline = now + timeout + ROUND_MARGIN;
+        self.is_refused = false;
+        self.is_in_grace = false;
         (self.direct, self.next_round_at, self.is_idle) = (None, None, false);
         self.helpers = helpers.into_iter().map(|helper| (helper, None)).collect();
     }
@@ -85,6 +109,11 @@ impl Suspicion {
         self.next_round_at.unwrap_or(if self.direct.is_some() { self.since + suspicion_min } else { self.deadline })
     }
 
+    /// Returns whether more than one of this node's own probes has failed.
+    pub(super) fn has_retried(&self) -> bool {
+        self.failures > 1
+    }
+
     pub(super) fn helpers(&self) -> impl Iterator<Item = NodeId> {
         self.helpers.keys().copied()
     }
@@ -98,9 +127,12 @@ impl Suspicion {
     }
 
     /// Records the result of a helper's probe. Helpers that were not asked in this round are ignored.
-    pub(super) fn record_indirect(&mut self, helper: NodeId, alive: bool) {
+    pub(super) fn record_indirect(&mut self, helper: NodeId, alive: bool, now: Time) {
         if let Some(answer) = self.helpers.get_mut(&helper) {
             *answer = Some(alive);
+            if alive {
+                self.reached_at = now;
+            }
         }
     }
 

@@ -1,6 +1,7 @@
 //! Tests of single views as tables, then of networks of views.
 
 mod network;
+mod paths;
 mod spokes;
 
 use super::*;
@@ -133,10 +134,13 @@ fn a_node_of_another_version_is_judged_only_once_it_has_been_silent_for_long() {
     tick(&mut view, quiet + 100, quiet + 100, 4);
     assert_eq!(view.health(node), Health::Suspect);
     let probe = drain(&mut view).into_iter().find_map(|action| match action {
-        Action::Probe { node: _, request } => Some(request),
+        Action::Probe { request, .. } => Some(request),
         _ => None,
     });
-    view.handle_event(Event::ProbeResult { node, request: probe.unwrap(), alive: true }, Time(quiet + 200));
+    view.handle_event(
+        Event::ProbeResult { node, request: probe.unwrap(), outcome: ProbeOutcome::Answered },
+        Time(quiet + 200),
+    );
     assert_eq!(view.health(node), Health::Incompatible, "an answer alone does not make it work with this node");
     view.handle_event(Event::Connected { node }, Time(quiet + 300));
     assert_eq!(view.health(node), Health::Alive);
@@ -150,7 +154,7 @@ fn a_broken_connection_is_probed_at_once_through_two_others() {
         drain(&mut view),
         [
             Action::Health { node: id(3), health: Health::Suspect },
-            Action::Probe { node: id(3), request: 1 },
+            Action::Probe { node: id(3), request: 1, timeout: PROBE_TIMEOUT },
             Action::IndirectProbe { via: id(2), node: id(3), request: 1 },
             Action::IndirectProbe { via: id(4), node: id(3), request: 1 },
         ]
@@ -179,7 +183,8 @@ fn a_node_fails_only_if_no_probe_reaches_it() {
             }
         }
         if let Some(alive) = own {
-            view.handle_event(Event::ProbeResult { node: id(3), request: 1, alive }, Time(1060));
+            let outcome = if alive { ProbeOutcome::Answered } else { ProbeOutcome::Silent };
+            view.handle_event(Event::ProbeResult { node: id(3), request: 1, outcome }, Time(1060));
         }
         tick(&mut view, 1100, 1800, 3);
         assert_eq!(view.health(id(3)), want, "{name}");
@@ -197,7 +202,7 @@ fn a_node_with_late_ticks_declares_no_failures() {
     for by in [2, 4] {
         view.handle_event(Event::IndirectProbeResult { by: id(by), node: id(3), request: 1, alive: false }, Time(2900));
     }
-    view.handle_event(Event::ProbeResult { node: id(3), request: 1, alive: false }, Time(2900));
+    view.handle_event(Event::ProbeResult { node: id(3), request: 1, outcome: ProbeOutcome::Silent }, Time(2900));
     tick(&mut view, 3000, 3900, 3);
     assert_eq!(view.health(id(3)), Health::Suspect, "old answers do not count");
     tick(&mut view, 4000, 4000, 3);
@@ -337,9 +342,9 @@ fn only_watchers_can_report_silence_and_false_reports_count_once() {
         while let Some(action) = view.poll_action() {
             match action {
                 Action::Ping { node } => view.handle_event(Event::FrameReceived { node }, now),
-                Action::Probe { node, request } if node == id(20) => {
+                Action::Probe { node, request, .. } if node == id(20) => {
                     probed.push(now);
-                    view.handle_event(Event::ProbeResult { node, request, alive: true }, now);
+                    view.handle_event(Event::ProbeResult { node, request, outcome: ProbeOutcome::Answered }, now);
                 }
                 _ => {}
             }
@@ -389,7 +394,7 @@ fn only_suspicions_that_prove_wrong_count_as_refuted() {
     assert_eq!(view.take_refuted(), 0, "nobody was suspected");
     view.handle_event(Event::Disconnected { node: id(3) }, Time(1050));
     assert_eq!(view.take_refuted(), 0);
-    view.handle_event(Event::ProbeResult { node: id(3), request: 1, alive: true }, Time(1100));
+    view.handle_event(Event::ProbeResult { node: id(3), request: 1, outcome: ProbeOutcome::Answered }, Time(1100));
     assert_eq!((view.take_refuted(), view.take_refuted()), (1, 0));
     view.handle_event(Event::Departure { node: id(2), restarting: true }, Time(1200));
     view.handle_event(Event::Connected { node: id(2) }, Time(5000));
@@ -429,11 +434,16 @@ fn verdict_of_a_busy_node(is_heard: impl Fn(u128, u64) -> bool) -> Option<u64> {
         view.handle_event(Event::Tick, Time(now));
         for action in drain(&mut view) {
             let answer = match action {
-                Action::Probe { node, request } => Event::ProbeResult { node, request, alive: false },
+                Action::Probe { node, request, .. } => {
+                    Event::ProbeResult { node, request, outcome: ProbeOutcome::Silent }
+                }
                 Action::IndirectProbe { via, node, request } => {
                     Event::IndirectProbeResult { by: via, node, request, alive: false }
                 }
-                Action::Ping { .. } | Action::ReportSilent { .. } | Action::Health { .. } => continue,
+                Action::Ping { .. }
+                | Action::MeasurePath { .. }
+                | Action::ReportSilent { .. }
+                | Action::Health { .. } => continue,
             };
             view.handle_event(answer, Time(now));
         }

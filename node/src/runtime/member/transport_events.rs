@@ -9,6 +9,7 @@ use shoal_protocol::message::PeerMessage;
 use shoal_protocol::token::Role;
 
 use super::Member;
+use crate::runtime::clock;
 use crate::transport::{PeerStream, Refusal, TransportEvent};
 
 impl Member {
@@ -31,16 +32,12 @@ impl Member {
             }
             TransportEvent::Incompatible { node } => self.handle(Event::Incompatible { node }),
             TransportEvent::Unknown { from, number } => self.telemetry.record_unknown(from, number),
-            TransportEvent::Message { from, message: PeerMessage::Gossip(bytes) } => {
-                if let Some(peer) = self.transport.peer(from) {
-                    self.gossip.receive(peer.address, bytes);
-                }
-            }
-            TransportEvent::Message { from, message } => {
-                if let Some(round_trip) = self.telemetry.record_received(from, &message) {
-                    self.transport.record_round_trip(from, round_trip);
-                }
-                self.handle(Event::Message { from, message });
+            TransportEvent::Message { from, message } => self.handle_message(from, message),
+            TransportEvent::DataReceived { from } => self.handle(Event::DataReceived { from }),
+            TransportEvent::PathMeasured { node, sample } => {
+                tracing::debug!(%node, round_trip = ?sample.round_trip, sample.is_outbound, "path measured");
+                self.handle(Event::PathMeasured { node, sample });
+                self.update_patience(node);
             }
             TransportEvent::Join { request, reply } => self.handle_join_request(request, reply),
             TransportEvent::Renew { from, public_key, reply } => {
@@ -80,6 +77,27 @@ impl Member {
             TransportEvent::Api { from, stream } => self.serve_peer(from, stream),
             TransportEvent::Refused { address, reason, by } => self.handle_refusal(address, &reason, by),
         }
+    }
+
+    fn handle_message(&mut self, from: NodeId, message: PeerMessage) {
+        if let PeerMessage::Gossip(bytes) = message {
+            if let Some(peer) = self.transport.peer(from) {
+                self.gossip.receive(peer.address, bytes);
+            }
+            return;
+        }
+        if let Some(round_trip) = self.telemetry.record_received(from, &message) {
+            self.transport.record_round_trip(from, round_trip);
+        }
+        if matches!(message, PeerMessage::Ping { .. } | PeerMessage::Pong { .. }) {
+            self.update_patience(from);
+        }
+        self.handle(Event::Message { from, message });
+    }
+
+    /// Keeps a silent link open for as long as the failure detector waits for its node.
+    fn update_patience(&self, node: NodeId) {
+        self.transport.set_patience(node, self.control.nodes().patience(node, clock::now().time));
     }
 
     /// Serves this node's API to another node over one connection.

@@ -11,6 +11,7 @@ use shoal_api::AddressOptions;
 use shoal_control::core::recovery::{self, LineageStart, Recovered};
 use shoal_control::core::{Event, PersistBatch};
 use shoal_control::lease::Durable;
+use shoal_control::view::ProbeOutcome;
 use shoal_identity::{Backup, ClusterSecrets, Membership, NodeKey, Root};
 use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::message::PeerMessage;
@@ -193,7 +194,9 @@ async fn probe_all(
     enough: usize,
 ) -> BTreeMap<NodeId, SocketAddr> {
     let all = nodes.iter().flat_map(|(&node, addresses)| addresses.iter().map(move |&address| (node, address)));
-    let probe = async |(node, address)| transport.probe(node, address, PROBE_TIMEOUT).await.then_some((node, address));
+    let probe = async |(node, address)| {
+        (transport.probe(node, address, PROBE_TIMEOUT).await == ProbeOutcome::Answered).then_some((node, address))
+    };
     let mut probes: FuturesUnordered<_> = all.map(probe).collect();
     let mut found = BTreeMap::new();
     while found.len() < enough

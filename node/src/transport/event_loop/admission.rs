@@ -9,6 +9,7 @@ use libp2p::PeerId;
 use libp2p::swarm::{ConnectionId, Stream, StreamProtocol};
 use shoal_control::connections::client_key;
 use shoal_control::dialer;
+use shoal_control::view::ProbeOutcome;
 use shoal_protocol::{Level, NodeId};
 use tokio::sync::oneshot;
 
@@ -72,21 +73,22 @@ impl EventLoop {
                 let _ = reply.send(Ok((peer, id)));
             }
             Dial::Probe(wanted, replies) if wanted != node => {
-                dial::reply_to_probes(replies, false);
+                dial::reply_to_probes(replies, ProbeOutcome::Refused);
                 self.close(id);
             }
-            // If the node should have a link and has none, the probe's connection becomes the link.
+            // If the node should have a link and has none that works, the probe's connection becomes the link.
             Dial::Probe(_, replies) if self.may_link(node) => {
                 self.start_handshake(id, peer, public_key, None, address, replies);
             }
             Dial::Probe(_, replies) => {
+                self.report_path(id);
                 self.set_state(id, State::Closing, ADMISSION_TIMEOUT);
                 let stream = self.open(id, peer, vec![HELLO]);
                 let shared = self.shared.clone();
                 let task_events = self.task_events.clone();
                 tokio::spawn(async move {
                     let outcome = run_handshake(&shared, &public_key, Purpose::Probe, stream).await;
-                    dial::reply_to_probes(replies, matches!(outcome, Outcome::Admitted(_)));
+                    dial::reply_to_probes(replies, probe_outcome(&outcome));
                     let _ = task_events.send(TaskEvent::Close(id)).await;
                 });
             }
@@ -101,10 +103,13 @@ impl EventLoop {
         }
     }
 
-    /// Returns true if a node has no link yet and is neither far nor incompatible.
+    /// Returns true if a node has a stalled link, or none although it is neither far nor incompatible.
     fn may_link(&self, node: NodeId) -> bool {
-        let is_linked = self.shared.link(node).is_some() || self.has_pending_link(node, false);
-        !is_linked && !self.dialer.is_on_demand(node) && !self.incompatible.contains_key(&node)
+        let needs_link = match self.shared.link(node) {
+            Some(link) => self.may_replace(&link),
+            None => !self.dialer.is_on_demand(node) && !self.incompatible.contains_key(&node),
+        };
+        needs_link && !self.has_pending_link(node, false)
     }
 
     /// Begins the handshake for a link on a connection that this node dialled. Answers `probes` once the other node has
@@ -116,7 +121,7 @@ impl EventLoop {
         public_key: [u8; 32],
         member: Option<NodeId>,
         address: SocketAddr,
-        probes: Vec<oneshot::Sender<bool>>,
+        probes: Vec<oneshot::Sender<ProbeOutcome>>,
     ) {
         self.set_state(id, State::Handshaking, ADMISSION_TIMEOUT);
         let stream = self.open(id, peer, vec![HELLO]);
@@ -124,8 +129,7 @@ impl EventLoop {
         let task_events = self.task_events.clone();
         tokio::spawn(async move {
             let outcome = run_handshake(&shared, &public_key, Purpose::Link, stream).await;
-            let is_alive = matches!(outcome, Outcome::Admitted(_) | Outcome::Refused(Refusal::Duplicate, _));
-            dial::reply_to_probes(probes, is_alive);
+            dial::reply_to_probes(probes, probe_outcome(&outcome));
             let _ = task_events.send(TaskEvent::OutboundHandshake { connection: id, member, address, outcome }).await;
         });
     }
@@ -272,6 +276,9 @@ impl EventLoop {
         let Some(connection) = self.connections.get(&id) else { return };
         let node = connection.node();
         let source = connection.remote;
+        if purpose == Purpose::Probe && peer.is_ok() {
+            self.report_path(id);
+        }
         let (state, refusal) = match (purpose, peer) {
             (Purpose::Probe, peer) => (State::Closing, peer.err()),
             // A certificate can only be refreshed on a link, and this connection carries none.
@@ -310,16 +317,16 @@ impl EventLoop {
         if !connection.dialled {
             self.swarm.behaviour_mut().handshakes.succeeded(connection.remote.ip());
         }
+        let (link, queues) = Link::new(id, connection.peer, connection.remote, peer, level);
         if let Some(old) = self.shared.link(node) {
             if !old.yields_to(&peer, self.shared.node) {
                 return self.close(id);
             }
             match old.peer.incarnation == peer.incarnation {
-                true => old.replace(),
+                true => old.replace(&link),
                 false => old.close(),
             }
         }
-        let (link, queues) = Link::new(id, connection.peer, connection.remote, peer, level);
         connection.state = State::Linked(link.clone());
         connection.deadline = None;
         self.shared.insert_link(link.clone());
@@ -331,10 +338,13 @@ impl EventLoop {
             shared.remove_link(&link);
             let _ = task_events.send(TaskEvent::LinkEnded { link, violation }).await;
         };
+        let task_events = self.task_events.clone();
+        let redial = move || drop(task_events.try_send(TaskEvent::LinkStalled(node)));
         let predecessor = self.readers.remove(&node);
         let stream = PeerStream::new(stream);
-        let reader = link.run(stream, queues, predecessor, self.events.clone(), ended);
+        let reader = link.run(stream, queues, predecessor, self.events.clone(), redial, ended);
         self.readers.insert(node, reader);
+        self.report_path(id);
     }
 
     /// Returns true if a member was found to have no common protocol with this node and was not restarted since.
@@ -403,6 +413,13 @@ pub(crate) fn outdated_message() -> String {
 /// Returns how the attempt to reach a member ended, if the node that answered admits this one.
 fn dial_outcome(member: Option<NodeId>, node: NodeId) -> dialer::Outcome {
     if member == Some(node) { dialer::Outcome::Admitted } else { dialer::Outcome::Refused }
+}
+
+fn probe_outcome(handshake: &Outcome) -> ProbeOutcome {
+    match handshake {
+        Outcome::Admitted(_) | Outcome::Refused(Refusal::Duplicate, _) => ProbeOutcome::Answered,
+        Outcome::Refused(..) | Outcome::Untrusted(_) | Outcome::Failed(_) => ProbeOutcome::Silent,
+    }
 }
 
 async fn run_handshake(

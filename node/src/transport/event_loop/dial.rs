@@ -1,15 +1,17 @@
 //! Dials members, seeds and probes, and reports the outcomes to the [`Dialer`](shoal_control::dialer::Dialer).
 
+use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use libp2p::PeerId;
 use libp2p::core::ConnectedPoint;
-use libp2p::swarm::ConnectionId;
 use libp2p::swarm::dial_opts::DialOpts;
+use libp2p::swarm::{ConnectionId, DialError};
 use libp2p::tcp::tokio::TcpStream;
 use shoal_control::dialer::Outcome;
+use shoal_control::view::{PathSample, ProbeOutcome};
 use shoal_protocol::{NodeId, Time};
 use tokio::io::Interest;
 use tokio::sync::oneshot;
@@ -17,6 +19,7 @@ use tokio::time::timeout;
 
 use super::EventLoop;
 use super::connection::State;
+use crate::transport::TransportEvent;
 use crate::transport::multiaddr::multiaddr;
 
 /// Timeout for the first bytes on an inbound connection.
@@ -31,7 +34,7 @@ pub(super) enum Dial {
     Member(NodeId),
     Seed,
     /// A liveness probe, with the callers that wait for its result.
-    Probe(NodeId, Vec<oneshot::Sender<bool>>),
+    Probe(NodeId, Vec<oneshot::Sender<ProbeOutcome>>),
     Join(oneshot::Sender<io::Result<(PeerId, ConnectionId)>>),
 }
 
@@ -68,15 +71,15 @@ impl EventLoop {
     }
 
     /// Dials a node to check that it is alive.
-    pub(super) fn probe(&mut self, node: NodeId, address: SocketAddr, reply: oneshot::Sender<bool>) {
+    pub(super) fn probe(&mut self, node: NodeId, address: SocketAddr, reply: Option<oneshot::Sender<ProbeOutcome>>) {
         let pending = self.dialling.values_mut().filter_map(|(_, dial)| match dial {
             Dial::Probe(probed, replies) if *probed == node => Some(replies),
             Dial::Probe(..) | Dial::Member(_) | Dial::Seed | Dial::Join(_) => None,
         });
         let mut pending: Vec<_> = pending.collect();
         match pending.pop() {
-            Some(last) if pending.len() + 1 >= PROBES_PER_NODE_MAX => last.push(reply),
-            Some(_) | None => self.dial(address, Dial::Probe(node, vec![reply])),
+            Some(last) if pending.len() + 1 >= PROBES_PER_NODE_MAX => last.extend(reply),
+            Some(_) | None => self.dial(address, Dial::Probe(node, Vec::from_iter(reply))),
         }
     }
 
@@ -95,11 +98,23 @@ impl EventLoop {
         match dial {
             Dial::Member(node) => self.attempt_ended(Some(node), address, Outcome::Failed),
             Dial::Seed => {}
-            Dial::Probe(_, replies) => reply_to_probes(replies, false),
+            Dial::Probe(_, replies) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                reply_to_probes(replies, ProbeOutcome::Refused)
+            }
+            Dial::Probe(_, replies) => reply_to_probes(replies, ProbeOutcome::Silent),
             Dial::Join(reply) => {
                 let _ = reply.send(Err(error));
             }
         }
+    }
+
+    /// Reports what a new connection has measured of the path to its node.
+    pub(super) fn report_path(&mut self, id: ConnectionId) {
+        let Some(connection) = self.connections.get(&id) else { return };
+        let Some(round_trip) = self.sockets.round_trip(connection.remote) else { return };
+        let node = connection.node();
+        let sample = PathSample { round_trip, is_outbound: connection.dialled };
+        self.emit(node, TransportEvent::PathMeasured { node, sample });
     }
 
     pub(super) fn attempt_ended(&mut self, member: Option<NodeId>, address: SocketAddr, outcome: Outcome) {
@@ -112,10 +127,18 @@ impl EventLoop {
     }
 }
 
+/// Returns the kind of the innermost I/O error that libp2p has wrapped.
+pub(super) fn error_kind(error: &DialError) -> io::ErrorKind {
+    let DialError::Transport(errors) = error else { return io::ErrorKind::Other };
+    let first = errors.first().map(|(_, error)| error as &(dyn Error + 'static));
+    let causes = std::iter::successors(first, |&error| error.source());
+    causes.filter_map(|error| error.downcast_ref::<io::Error>()).last().map_or(io::ErrorKind::Other, io::Error::kind)
+}
+
 /// Sends a probe's result to its callers, some of which may have timed out.
-pub(super) fn reply_to_probes(replies: Vec<oneshot::Sender<bool>>, is_alive: bool) {
+pub(super) fn reply_to_probes(replies: Vec<oneshot::Sender<ProbeOutcome>>, outcome: ProbeOutcome) {
     for reply in replies {
-        let _ = reply.send(is_alive);
+        let _ = reply.send(outcome);
     }
 }
 

@@ -25,8 +25,9 @@ impl EventLoop {
         let from = link.peer.certificate.node;
         let Some(permit) = self.shared.accepted.try_acquire(from) else { return };
         let plain = protocols::plain(protocol);
-        let mut stream = PeerStream::on_link(stream, link.register_stream(), permit, plain.is_some());
-        match plain.as_ref().unwrap_or(protocol) {
+        let protocol = plain.as_ref().unwrap_or(protocol);
+        let mut stream = PeerStream::on_link(stream, link.register_stream(protocol), permit, plain.is_some());
+        match protocol {
             protocol if *protocol == TUNNEL => self.emit(from, TransportEvent::Tunnel { from, stream }),
             protocol if *protocol == DATAGRAMS => self.emit(from, TransportEvent::Datagrams { from, stream }),
             protocol if *protocol == PACKETS => self.emit(from, TransportEvent::Packets { from, stream }),

@@ -32,7 +32,7 @@ async fn an_expired_certificate_admits_only_listed_members() {
 
     // A node refuses an expired certificate also if it dialled itself.
     a.knows(&[&b]);
-    assert!(!a.handle.probe(b.id, b.address(), DEADLINE).await);
+    assert_ne!(a.handle.probe(b.id, b.address(), DEADLINE).await, ProbeOutcome::Answered);
     assert!(a.handle.peers().is_empty());
 
     // With a new certificate the node is admitted, without a restart.
@@ -77,7 +77,7 @@ async fn nodes_of_two_clusters_do_not_link() {
     let (reason, by) = a.expect_refused().await;
     assert!(reason.to_string().contains("another cluster"), "{reason}");
     assert_eq!(by, None, "a stranger's word counts for nothing");
-    assert!(!a.handle.probe(b.id, b.address(), DEADLINE).await);
+    assert_ne!(a.handle.probe(b.id, b.address(), DEADLINE).await, ProbeOutcome::Answered);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

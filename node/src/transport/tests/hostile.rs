@@ -26,7 +26,7 @@ pub(super) struct Intruder {
 
 impl Intruder {
     pub(super) async fn connect(key: &NodeKey, to: SocketAddr) -> Self {
-        let mut swarm = event_loop::build_swarm(key).unwrap();
+        let mut swarm = event_loop::build_swarm(key, socket::Sockets::default()).unwrap();
         let address = format!("/ip4/{}/tcp/{}", to.ip(), to.port()).parse().unwrap();
         swarm.dial(DialOpts::unknown_peer_id().address(address).allocate_new_port().build()).unwrap();
         let connected = async {

@@ -195,18 +195,19 @@ async fn probes_use_fresh_connections_and_disturb_nothing() {
     let mut b = cluster.node(Role::Worker).await;
     link(&mut a, &mut b).await;
     for _ in 0..20 {
-        assert!(a.handle.probe(b.id, b.address(), DEADLINE).await);
+        assert_eq!(a.handle.probe(b.id, b.address(), DEADLINE).await, ProbeOutcome::Answered);
     }
-    assert!(b.handle.probe(a.id, a.address(), DEADLINE).await);
-    assert!(!a.handle.probe(NodeId(7), b.address(), DEADLINE).await, "somebody else is there");
+    assert_eq!(b.handle.probe(a.id, a.address(), DEADLINE).await, ProbeOutcome::Answered);
+    assert_eq!(a.handle.probe(NodeId(7), b.address(), DEADLINE).await, ProbeOutcome::Refused, "somebody else is there");
     let address = b.address();
     b.handle.shutdown().await;
-    assert!(!a.handle.probe(b.id, address, DEADLINE).await, "nobody is there");
+    assert_eq!(a.handle.probe(b.id, address, DEADLINE).await, ProbeOutcome::Refused, "nobody is there");
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let limit = Duration::from_millis(300);
-    assert!(!a.handle.probe(b.id, silent.local_addr().unwrap(), limit).await, "nobody answers");
+    assert_eq!(a.handle.probe(b.id, silent.local_addr().unwrap(), limit).await, ProbeOutcome::Silent, "nobody answers");
     a.expect("the end of the one link, and nothing before it", |event| match event {
         TransportEvent::Down { .. } => Some(()),
+        TransportEvent::PathMeasured { .. } => None,
         event => panic!("unexpected {event:?}"),
     })
     .await;

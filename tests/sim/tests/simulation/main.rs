@@ -21,6 +21,7 @@ mod recovery;
 mod stars;
 mod storms;
 mod updates;
+mod uplinks;
 mod writes;
 
 fn service(sim: &mut Sim, at: usize, id: u128, replicas: u64) -> ServiceId {

@@ -22,6 +22,9 @@ impl Control {
         if changed.contains(&Key::NodeStatus(self.me)) {
             self.detect_rollback(now);
         }
+        if changed.contains(&Key::Cluster) {
+            self.nodes.update_heartbeat(self.replica.store(), now.time);
+        }
         if changed.contains(&Key::LEVEL) {
             self.publish_status(); // earlier versions do not know all of its fields
             self.topology.mark_members();

@@ -66,7 +66,7 @@ impl Control {
                 self.handle_digest(from, digest, now);
                 self.outbox.send(from, PeerMessage::Pong { digest: self.replica.store().digest() });
             }
-            PeerMessage::Pong { digest } => self.handle_digest(from, digest, now),
+            PeerMessage::Pong { digest } => self.handle_pong(from, digest, now),
             // The runtime passes these to the gossip shell instead.
             PeerMessage::Gossip(_) => {}
             // The voters of a later lineage count once this node follows it.
@@ -99,8 +99,7 @@ impl Control {
                 self.handle_write_reply(Origin { node, via: from, request, epoch }, result);
             }
             PeerMessage::Probe { request, target } => {
-                let probe = self.nodes.probe_for(from, request, target, self.replica.store(), now.time);
-                probe.into_iter().for_each(|probe| self.outbox.push(probe));
+                self.nodes.probe_for(from, request, target, self.replica.store(), &mut self.outbox, now);
             }
             PeerMessage::Probed { request, target, alive } => {
                 let event = view::Event::IndirectProbeResult { by: from, node: target, request, alive };
@@ -124,6 +123,12 @@ impl Control {
             // mistake.
             PeerMessage::Removed => self.sessions.request(from),
         }
+    }
+
+    fn handle_pong(&mut self, from: NodeId, digest: u128, now: Now) {
+        self.nodes.handle_view_event(view::Event::Pong { node: from }, now.time);
+        self.nodes.confirm_alive(from, &mut self.outbox);
+        self.handle_digest(from, digest, now);
     }
 
     fn handle_digest(&mut self, from: NodeId, digest: u128, now: Now) {

@@ -107,9 +107,13 @@ impl Control {
                     let digest = self.replica.store().digest();
                     self.outbox.send(node, PeerMessage::Ping { digest, clock: now.wall });
                 }
-                view::Action::Probe { node, request } => {
+                view::Action::Probe { node, request, timeout } => {
                     let address = self.nodes.address_of(node, self.replica.store());
-                    self.outbox.push(Action::Probe { node, address, request });
+                    self.outbox.push(Action::Probe { node, address, request, timeout });
+                }
+                view::Action::MeasurePath { node } => {
+                    let address = self.nodes.address_of(node, self.replica.store());
+                    self.outbox.push(Action::MeasurePath { node, address });
                 }
                 view::Action::IndirectProbe { via, node, request } => {
                     self.outbox.send(via, PeerMessage::Probe { request, target: node });

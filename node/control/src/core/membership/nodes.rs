@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use shoal_protocol::message::Absence;
+use shoal_protocol::message::{Absence, PeerMessage};
 use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::{NodeId, Now, Time};
 
 use crate::core::event::Action;
+use crate::core::outbox::Outbox;
 use crate::store::Store;
 use crate::topology::Topology;
-use crate::view::{self, Health, View};
+use crate::view::{self, Health, PROBE_TIMEOUT, ProbeOutcome, View};
 
 /// Upper bound on simultaneous probes for other nodes. Further requests are ignored, which counts as no information.
 const PROBES_MAX: usize = 64;
@@ -30,9 +31,25 @@ pub struct Nodes {
     addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
     alive_since: BTreeMap<NodeId, Time>,
     failed_since: BTreeMap<NodeId, Time>,
-    /// Probes made for other nodes, by their number here: the node that asked, and the number that it gave the probe.
-    probes: BTreeMap<u64, (NodeId, u64)>,
+    /// Probes made for other nodes, by their number here.
+    probes: BTreeMap<u64, IndirectProbe>,
     last_probe: u64,
+}
+
+/// A probe on behalf of another node.
+#[derive(Debug)]
+struct IndirectProbe {
+    target: NodeId,
+    /// The node that asked and its number of the probe; `None` once it has its answer.
+    asker: Option<(NodeId, u64)>,
+}
+
+impl IndirectProbe {
+    fn answer(&mut self, alive: bool, outbox: &mut Outbox) {
+        if let Some((asker, request)) = self.asker.take() {
+            outbox.send(asker, PeerMessage::Probed { request, target: self.target, alive });
+        }
+    }
 }
 
 impl Nodes {
@@ -109,6 +126,17 @@ impl Nodes {
     /// Returns the health of a node. This node itself is always alive.
     pub fn health(&self, node: NodeId) -> Health {
         self.view.health(node)
+    }
+
+    /// Returns for how long a node may be silent before unanswered probes make it fail.
+    pub fn patience(&self, node: NodeId, now: Time) -> Duration {
+        self.view.patience(node, now)
+    }
+
+    /// Passes the cluster's heartbeat period to the view.
+    pub(crate) fn update_heartbeat(&mut self, store: &Store, now: Time) {
+        let period_ns = store.cluster().map_or(0, |cluster| cluster.shown().dispatcher.heartbeat_period);
+        self.view.handle_event(view::Event::Heartbeat(Duration::from_nanos(period_ns)), now);
     }
 
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
@@ -220,33 +248,55 @@ impl Nodes {
         reported.or_else(|| self.addresses.get(&node)?.first().copied())
     }
 
-    /// Starts an indirect probe for a peer that cannot reach `node`. A stalled node declines, as its result would be
-    /// unreliable.
-    pub(crate) fn probe_for(
+    /// Starts an indirect probe for a peer that cannot reach `node`: dials it, and pings it on its link, which also
+    /// works behind NAT. A stalled node declines, as its result would be unreliable.
+    pub(in crate::core) fn probe_for(
         &mut self,
         asker: NodeId,
         request: u64,
         node: NodeId,
         store: &Store,
-        now: Time,
-    ) -> Option<Action> {
-        if self.probes.len() >= PROBES_MAX || store.node(node).is_none() || !self.view.is_locally_healthy(now) {
-            return None;
+        outbox: &mut Outbox,
+        now: Now,
+    ) {
+        if self.probes.len() >= PROBES_MAX || store.node(node).is_none() || !self.view.is_locally_healthy(now.time) {
+            return;
         }
         // These probe IDs have the highest bit set, so they never collide with those of the view.
         self.last_probe += 1;
         let own = self.last_probe | 1 << 63;
-        self.probes.insert(own, (asker, request));
-        Some(Action::Probe { node, address: self.address_of(node, store), request: own })
+        self.probes.insert(own, IndirectProbe { target: node, asker: Some((asker, request)) });
+        outbox.push(Action::Probe {
+            node,
+            address: self.address_of(node, store),
+            request: own,
+            timeout: PROBE_TIMEOUT,
+        });
+        if self.is_connected(node) {
+            outbox.send(node, PeerMessage::Ping { digest: store.digest(), clock: now.wall });
+        }
     }
 
-    /// Handles the result of a probe. If it was made for another node, returns that node and its number of the probe.
-    pub(crate) fn probed(&mut self, node: NodeId, request: u64, alive: bool, now: Time) -> Option<(NodeId, u64)> {
-        let asked = self.probes.remove(&request);
-        if asked.is_none() {
-            self.view.handle_event(view::Event::ProbeResult { node, request, alive }, now);
+    /// Answers the peers that have asked about a node, which was just heard.
+    pub(in crate::core) fn confirm_alive(&mut self, node: NodeId, outbox: &mut Outbox) {
+        self.probes.values_mut().filter(|probe| probe.target == node).for_each(|probe| probe.answer(true, outbox));
+    }
+
+    /// Passes the result of a probe to the view, or to the peer that asked for it.
+    pub(in crate::core) fn probed(
+        &mut self,
+        node: NodeId,
+        request: u64,
+        outcome: ProbeOutcome,
+        outbox: &mut Outbox,
+        now: Time,
+    ) {
+        match self.probes.remove(&request) {
+            Some(mut probe) => {
+                probe.answer(outcome == ProbeOutcome::Answered || self.view.vouches_for(node, now), outbox)
+            }
+            None => self.view.handle_event(view::Event::ProbeResult { node, request, outcome }, now),
         }
-        asked
     }
 
     /// Returns the nodes to connect to and those to refuse, according to the replicated state.

@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal_protocol::{NodeId, Time};
 
-use crate::view::{Action, Event, Health, View};
+use crate::view::{Action, Event, Health, ProbeOutcome, View};
 
 /// Timeout for a fresh connection in milliseconds.
 const DIAL_MS: u64 = 500;
@@ -132,14 +132,15 @@ impl Network {
         while let Some(action) = self.daemons.get_mut(&id).and_then(|daemon| daemon.view.poll_action()) {
             match action {
                 Action::Ping { node } => self.send(id, node, Frame::Ping),
-                Action::Probe { node, request } => {
+                Action::Probe { node, request, .. } => {
                     let (took, alive) = self.dial(id, node);
-                    self.push(took, id, MemberEvent::Event(Event::ProbeResult { node, request, alive }));
+                    let outcome = if alive { ProbeOutcome::Answered } else { ProbeOutcome::Silent };
+                    self.push(took, id, MemberEvent::Event(Event::ProbeResult { node, request, outcome }));
                 }
                 Action::IndirectProbe { via, node, request } => {
                     self.send(id, via, Frame::Probe { target: node, request })
                 }
-                Action::ReportSilent { .. } => {} // these networks are small
+                Action::ReportSilent { .. } | Action::MeasurePath { .. } => {} // these networks are small LANs
                 Action::Health { node, health } => self.log.push((self.now, id, node, health)),
             }
         }

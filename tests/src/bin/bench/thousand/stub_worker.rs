@@ -59,9 +59,12 @@ impl StubWorker {
             Event::Tick => Some(view::Event::Tick),
             Event::PeerUp { node, .. } => Some(view::Event::Connected { node }),
             Event::PeerDown { node } => Some(view::Event::Disconnected { node }),
-            Event::Probed { node, request, alive } => match self.probes.remove(&request) {
-                Some((asker, request)) => self.send(asker, PeerMessage::Probed { request, target: node, alive }),
-                None => Some(view::Event::ProbeResult { node, request, alive }),
+            Event::Probed { node, request, outcome } => match self.probes.remove(&request) {
+                Some((asker, request)) => self.send(
+                    asker,
+                    PeerMessage::Probed { request, target: node, alive: outcome == view::ProbeOutcome::Answered },
+                ),
+                None => Some(view::Event::ProbeResult { node, request, outcome }),
             },
             Event::Message { from, message } => self.receive(from, message, digest, now.time),
             _ => None,
@@ -70,8 +73,8 @@ impl StubWorker {
         while let Some(action) = self.view.poll_action() {
             match action {
                 view::Action::Ping { node } => drop(self.send(node, PeerMessage::Ping { digest, clock: now.wall })),
-                view::Action::Probe { node, request } => {
-                    self.actions.push(Action::Probe { node, address: None, request })
+                view::Action::Probe { node, request, timeout } => {
+                    self.actions.push(Action::Probe { node, address: None, request, timeout })
                 }
                 view::Action::IndirectProbe { via, node, request } => {
                     self.send(via, PeerMessage::Probe { request, target: node });
@@ -80,7 +83,7 @@ impl StubWorker {
                     self.actions
                         .push(Action::Broadcast { to: self.managers.clone(), message: PeerMessage::Silent { node } });
                 }
-                view::Action::Health { .. } => {}
+                view::Action::Health { .. } | view::Action::MeasurePath { .. } => {}
             }
         }
         self.follow(now.time);
@@ -94,7 +97,12 @@ impl StubWorker {
                 self.serial += 1;
                 let own = self.serial | 1 << 63;
                 self.probes.insert(own, (from, request));
-                self.actions.push(Action::Probe { node: target, address: None, request: own });
+                self.actions.push(Action::Probe {
+                    node: target,
+                    address: None,
+                    request: own,
+                    timeout: view::PROBE_TIMEOUT,
+                });
                 None
             }
             PeerMessage::Probed { request, target, alive } => {

@@ -9,6 +9,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal_control::core::{Action, Boot, Control, Event, Faults};
 use shoal_control::topology::{MESH_LIMIT_DEFAULT, Topology};
+use shoal_control::view::ProbeOutcome;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::{Role, RoleGrant};
@@ -274,8 +275,12 @@ impl World {
             Action::Probe { node, request, .. } => {
                 let target = &self.machines[self.places[&node]];
                 let is_silent = target.is_cut || self.machines[at].is_cut;
-                let alive = !is_silent && !target.is_dead;
-                self.push(if is_silent { 600 } else { 3 }, at, Event::Probed { node, request, alive });
+                let outcome = match (is_silent, target.is_dead) {
+                    (true, _) => ProbeOutcome::Silent,
+                    (false, true) => ProbeOutcome::Refused,
+                    (false, false) => ProbeOutcome::Answered,
+                };
+                self.push(if is_silent { 600 } else { 3 }, at, Event::Probed { node, request, outcome });
             }
             _ => {}
         }

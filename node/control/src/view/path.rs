@@ -1,0 +1,103 @@
+//! Classifies the network path to one node: a steady LAN, or far, lossy or behind NAT.
+//!
+//! Only the kernel's measurement on a new connection sets the round-trip time. Pings also wait for busy daemons, so
+//! they only prompt a new measurement.
+
+use std::time::Duration;
+
+use shoal_protocol::Time;
+
+use super::event::PathSample;
+use crate::backoff;
+
+/// Round-trip time from which a path is far.
+const FAR_MIN: Duration = Duration::from_millis(5);
+
+/// Least and greatest backoff between measurements that find nothing new.
+const MEASURE_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
+
+/// A path is lossy while it has recovered from this many stalls within [`STALL_WINDOW`].
+const STALLS_MIN: usize = 3;
+const STALL_WINDOW: Duration = Duration::from_secs(120);
+
+/// What the path to a node has shown so far. One that has shown nothing counts as a steady LAN.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Path {
+    round_trip: Option<Duration>,
+    /// True if a dial of this node has ever succeeded.
+    was_dialled: bool,
+    /// Number of measurements that were started since a dial last succeeded.
+    unanswered: u32,
+    /// The last two pings since the last measurement, the newest first; `None` unless they contradict it.
+    contradictions: [Option<Duration>; 2],
+    /// The time of the pings that prompted the last measurement.
+    checked_ping: Duration,
+    /// Number of measurements since the last one that was confirmed by a ping.
+    attempts: u32,
+    /// The end of the backoff after the last of those.
+    backoff_until: Time,
+    /// The ends of the latest stalls, the newest first.
+    stalls: [Option<Time>; STALLS_MIN],
+}
+
+impl Path {
+    /// Returns whether a short silence on this path means that the node is gone.
+    pub(super) fn is_steady_lan(&self, now: Time) -> bool {
+        let is_lossy = self.stalls.iter().all(|at| at.is_some_and(|at| now.since(at) < STALL_WINDOW));
+        self.far_round_trip().is_none() && self.is_dialable() && !is_lossy
+    }
+
+    /// Returns the round-trip time if the path is far.
+    pub(super) fn far_round_trip(&self) -> Option<Duration> {
+        self.round_trip.filter(|round_trip| *round_trip >= FAR_MIN)
+    }
+
+    /// Returns false if the node was alive after a dial had failed, as behind NAT. The latest dial may be under way.
+    pub(super) fn is_dialable(&self) -> bool {
+        self.unanswered <= 1
+    }
+
+    pub(super) fn record_sample(&mut self, sample: PathSample) {
+        self.round_trip = Some(sample.round_trip);
+        self.contradictions = [None; 2];
+        if sample.is_outbound {
+            self.was_dialled = true;
+            self.unanswered = 0;
+        }
+    }
+
+    pub(super) fn record_ping(&mut self, took: Duration) {
+        let is_contradiction = if self.far_round_trip().is_some() { took < FAR_MIN } else { took >= FAR_MIN * 2 };
+        self.contradictions = [is_contradiction.then_some(took), self.contradictions[0]];
+        if !is_contradiction && self.unanswered == 0 {
+            self.attempts = 0;
+            self.backoff_until = Time(0);
+        }
+    }
+
+    /// Records that the node was heard again after its open link had been silent.
+    pub(super) fn record_stall(&mut self, now: Time) {
+        self.stalls.rotate_right(1);
+        self.stalls[0] = Some(now);
+    }
+
+    /// Returns whether the last measurement is in doubt, or left open whether the node can be dialled.
+    pub(super) fn is_measurement_due(&self, now: Time) -> bool {
+        let is_in_doubt = !self.was_dialled || self.unanswered > 0 || self.contradiction().is_some();
+        // Busy daemons have explained slow pings before, but not ones that are this slow.
+        let is_new = self.unanswered == 0 && self.contradiction().is_some_and(|ping| ping > self.checked_ping * 2);
+        self.round_trip.is_some() && is_in_doubt && (is_new || self.backoff_until <= now)
+    }
+
+    pub(super) fn start_measurement(&mut self, now: Time) {
+        self.backoff_until = now + backoff::exponential(MEASURE_BACKOFF.0, MEASURE_BACKOFF.1, self.attempts);
+        self.attempts = self.attempts.saturating_add(1);
+        self.unanswered = self.unanswered.saturating_add(1);
+        self.checked_ping = self.contradiction().unwrap_or_default();
+    }
+
+    /// Returns the quicker of the last two pings, if both contradict the round-trip time.
+    fn contradiction(&self) -> Option<Duration> {
+        self.contradictions[0].min(self.contradictions[1])
+    }
+}

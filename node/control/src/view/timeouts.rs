@@ -1,0 +1,86 @@
+//! Adapts the failure detector's timeouts to the path to each node, and keeps the paths measured.
+
+use std::time::Duration;
+
+use shoal_protocol::{NodeId, Time};
+
+use super::path::Path;
+use super::{Action, Health, PING_EVERY, PROBE_TIMEOUT, SILENCE_MAX, View};
+
+/// Swarm's default heartbeat period. Stored clusters and Docker's clients carry it although no user chose it, so it
+/// does not slow down a steady LAN.
+const HEARTBEAT_DEFAULT: Duration = Duration::from_secs(5);
+
+/// Number of heartbeat periods for which a node may be silent, as in Swarm.
+const HEARTBEATS_MISSED_MAX: u32 = 3;
+
+/// Time after which TCP repeats a lost SYN (RFC 6298).
+const SYN_RETRANSMISSION: Duration = Duration::from_secs(1);
+
+/// Round trips that a probe may take: TCP, Noise, the certificates, and one to spare.
+const PROBE_ROUND_TRIPS: u32 = 4;
+
+/// Upper bound on the round-trip time that timeouts allow for.
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
+
+impl View {
+    /// Returns for how long a node may be silent before unanswered probes make it fail.
+    pub fn patience(&self, node: NodeId, now: Time) -> Duration {
+        self.grace_period(node, now).max(SILENCE_MAX)
+    }
+
+    /// Returns whether a node is heard on a path on which an unanswered probe proves little.
+    pub fn vouches_for(&self, node: NodeId, now: Time) -> bool {
+        let is_heard = self.peers.get(&node).is_some_and(|peer| now.since(peer.last_seen) <= SILENCE_MAX);
+        is_heard && self.connected.contains(&node) && !self.is_on_steady_lan(node, now)
+    }
+
+    /// Returns the silence that a suspect is granted whatever the probes find, unless its address refuses.
+    pub(super) fn grace_period(&self, node: NodeId, now: Time) -> Duration {
+        if ![Duration::ZERO, HEARTBEAT_DEFAULT].contains(&self.heartbeat) {
+            self.heartbeat * HEARTBEATS_MISSED_MAX
+        } else if self.is_on_steady_lan(node, now) {
+            Duration::ZERO
+        } else {
+            HEARTBEAT_DEFAULT * HEARTBEATS_MISSED_MAX
+        }
+    }
+
+    pub(super) fn probe_timeout(&self, node: NodeId, now: Time) -> Duration {
+        if self.is_on_steady_lan(node, now) {
+            PROBE_TIMEOUT
+        } else {
+            SYN_RETRANSMISSION + self.round_trip_allowance(node) * PROBE_ROUND_TRIPS
+        }
+    }
+
+    /// Returns the time to allow for a round trip to a node; zero on a LAN.
+    pub(super) fn round_trip_allowance(&self, node: NodeId) -> Duration {
+        self.paths.get(&node).and_then(Path::far_round_trip).unwrap_or_default().min(ROUND_TRIP_MAX)
+    }
+
+    pub(super) fn on_pong(&mut self, node: NodeId, now: Time) {
+        let sent = self.peers.get_mut(&node).and_then(|peer| peer.unanswered_ping.take());
+        if let Some((sent, path)) = sent.zip(self.paths.get_mut(&node)) {
+            path.record_ping(now.since(sent));
+            self.measure_if_due(node, now);
+        }
+    }
+
+    /// Measures a path, but only to a node that was just heard: a failed dial is then the path's fault.
+    pub(super) fn measure_if_due(&mut self, node: NodeId, now: Time) {
+        let Some(path) = self.paths.get_mut(&node).filter(|path| path.is_measurement_due(now)) else { return };
+        let peer = self.peers.get(&node).filter(|peer| peer.health == Health::Alive);
+        let is_heard = peer.is_some_and(|peer| now.since(peer.last_seen) <= PING_EVERY);
+        // In a large cluster, the handshakes would add to an overload.
+        let is_affordable = self.topology.are_all_watched() || !self.ticks.show_overload();
+        if is_heard && is_affordable && self.measurements.take(now) {
+            path.start_measurement(now);
+            self.actions.push_back(Action::MeasurePath { node });
+        }
+    }
+
+    fn is_on_steady_lan(&self, node: NodeId, now: Time) -> bool {
+        self.paths.get(&node).is_none_or(|path| path.is_steady_lan(now))
+    }
+}

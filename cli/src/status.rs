@@ -62,6 +62,8 @@ pub(crate) struct Link {
     pub(crate) address: String,
     /// Milliseconds in which the last ping was answered; `None` if none was yet.
     pub(crate) round_trip_ms: Option<f64>,
+    /// Milliseconds for which the node may be silent; `None` before version 0.3.
+    pub(crate) patience_ms: Option<u64>,
 }
 
 impl Status {

@@ -368,11 +368,11 @@ pub struct NodeReport {
     pub state: NodeState,
     /// Hexadecimal digest of the node's replicated state, as it last reported; empty if it never did.
     pub digest: String,
-    /// The answering node's link to the node; `None` if there is none, as for the responseing node itself.
+    /// The answering node's link to the node; `None` if there is none, as for the answering node itself.
     pub link: Option<LinkReport>,
 }
 
-/// The connection between the responseing node and another one.
+/// The connection between the answering node and another one.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct LinkReport {
@@ -380,6 +380,8 @@ pub struct LinkReport {
     pub address: SocketAddr,
     /// Milliseconds in which the last ping was answered; `None` if none was yet.
     pub round_trip_ms: Option<f64>,
+    /// Milliseconds for which the node may be silent before unanswered probes make it fail.
+    pub patience_ms: u64,
 }
 
 #[cfg(test)]

@@ -225,9 +225,15 @@ impl SnapshotBackend for NodeBackend {
             shells.driver.limitation().into_iter().collect(),
         );
         let certificate = *shells.certificate.borrow();
-        let link = |peer: PeerInfo| (peer.node, LinkFacts { address: peer.remote, round_trip: peer.round_trip });
-        let links = shells.transport.peers().into_iter().map(link).collect();
-        self.read_control(move |control, now| status(control, &links, shells_say, certificate, now)).await
+        let peers = shells.transport.peers();
+        self.read_control(move |control, now| {
+            let link = |peer: PeerInfo| {
+                let patience = control.nodes().patience(peer.node, now.time);
+                (peer.node, LinkFacts { address: peer.remote, round_trip: peer.round_trip, patience })
+            };
+            status(control, &peers.into_iter().map(link).collect(), shells_say, certificate, now)
+        })
+        .await
     }
 }
 

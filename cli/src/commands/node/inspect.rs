@@ -14,8 +14,9 @@ use crate::error::CliError;
 use crate::flags::placement::generic;
 use crate::inspect;
 use crate::output::{capital, print};
+use crate::status::{Link, Status};
 use crate::time::go_time;
-use shoal_protocol::units::{bytes_size, cpus};
+use shoal_protocol::units::{bytes_size, cpus, go_duration};
 
 /// Flags of `node inspect`.
 #[derive(Debug, clap::Args)]
@@ -42,9 +43,12 @@ pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliErr
     })
     .await;
     if pretty_wanted {
+        // A Docker Engine has no such route.
+        let status: Status = client.get("/shoal/status").await.unwrap_or_default();
         for value in found {
             let node: Node = read_value(value).map_err(|error| CliError::Failed(error.to_string()))?;
-            print(&crate::table::printable(&pretty(&node)?))?;
+            let link = status.nodes.iter().find(|other| other.id == node.id).and_then(|other| other.link.as_ref());
+            print(&crate::table::printable(&pretty(&node, link)?))?;
         }
     } else {
         print(&inspect::render::<Node>(&found, args.format.as_deref())?)?;
@@ -52,13 +56,13 @@ pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliErr
     outcome
 }
 
-fn pretty(node: &Node) -> Result<String, CliError> {
+fn pretty(node: &Node, link: Option<&Link>) -> Result<String, CliError> {
     let mut text = String::new();
-    write_pretty(&mut text, node).map_err(|error| CliError::Failed(error.to_string()))?;
+    write_pretty(&mut text, node, link).map_err(|error| CliError::Failed(error.to_string()))?;
     Ok(text)
 }
 
-fn write_pretty(text: &mut String, node: &Node) -> std::fmt::Result {
+fn write_pretty(text: &mut String, node: &Node, link: Option<&Link>) -> std::fmt::Result {
     writeln!(text, "ID:\t\t\t{}", node.id)?;
     if !node.spec.labels.is_empty() {
         writeln!(text, "Labels:")?;
@@ -76,6 +80,7 @@ fn write_pretty(text: &mut String, node: &Node) -> std::fmt::Result {
     if !node.status.addr.is_empty() {
         writeln!(text, " Address:\t\t{}", node.status.addr)?;
     }
+    link.map_or(Ok(()), |link| write_link(text, link))?;
     if let Some(manager) = &node.manager_status {
         writeln!(text, "Manager Status:\n Address:\t\t{}", manager.addr)?;
         writeln!(text, " Raft Status:\t\t{}", capital(&variant_name(&manager.reachability)))?;
@@ -116,6 +121,16 @@ fn write_pretty(text: &mut String, node: &Node) -> std::fmt::Result {
     Ok(())
 }
 
+fn write_link(text: &mut String, link: &Link) -> std::fmt::Result {
+    if let Some(round_trip_ms) = link.round_trip_ms {
+        writeln!(text, " Round Trip:\t\t{round_trip_ms:.1} ms")?;
+    }
+    if let Some(patience_ms) = link.patience_ms {
+        writeln!(text, " Patience:\t\t{}", go_duration(patience_ms.saturating_mul(1_000_000)))?;
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -136,7 +151,10 @@ mod tests {
             Joined at:             \t2026-11-23 01:52:10.345749459 +0000 utc\nStatus:\n State:\t\t\tReady\n \
             Availability:         \tActive\n Address:\t\t10.77.0.2\nPlatform:\n Operating System:\tlinux\n \
             Architecture:\t\tx86_64\nResources:\n CPUs:\t\t\t2\n Memory:\t\t23.54GiB\nEngine Version:\t\t20.10.24+dfsg1\n";
-        assert_eq!(pretty(&node).unwrap(), want);
+        assert_eq!(pretty(&node, None).unwrap(), want);
+        let link = Link { round_trip_ms: Some(30.42), patience_ms: Some(15_000), ..Link::default() };
+        let want = want.replace("Platform:", " Round Trip:\t\t30.4 ms\n Patience:\t\t15s\nPlatform:");
+        assert_eq!(pretty(&node, Some(&link)).unwrap(), want);
     }
 
     #[test]
@@ -155,6 +173,6 @@ mod tests {
             "Status": {"State": "ready", "Message": "suspect", "Addr": "10.77.0.1"},
             "ManagerStatus": {"Leader": true, "Reachability": "reachable", "Addr": "10.77.0.1:2377"}}))
         .unwrap();
-        snapshot::check("output/node-inspect-pretty.txt", &pretty(&node).unwrap());
+        snapshot::check("output/node-inspect-pretty.txt", &pretty(&node, None).unwrap());
     }
 }

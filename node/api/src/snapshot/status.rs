@@ -77,6 +77,8 @@ pub struct LinkFacts {
     pub address: SocketAddr,
     /// Time in which the last ping was answered; `None` if none was yet.
     pub round_trip: Option<Duration>,
+    /// Time for which the node may be silent before unanswered probes make it fail.
+    pub patience: Duration,
 }
 
 impl StatusReport {
@@ -122,6 +124,7 @@ fn node(facts: &NodeFacts) -> NodeReport {
         link: facts.link.map(|link| LinkReport {
             address: link.address,
             round_trip_ms: link.round_trip.map(|round_trip| round_trip.as_micros() as f64 / 1000.0),
+            patience_ms: u64::try_from(link.patience.as_millis()).unwrap_or(u64::MAX),
         }),
     }
 }
@@ -276,8 +279,11 @@ mod tests {
     #[test]
     fn a_healthy_cluster_has_no_warnings() {
         let mut facts = facts();
-        let link =
-            LinkFacts { address: "192.0.2.2:2377".parse().unwrap(), round_trip: Some(Duration::from_micros(432)) };
+        let link = LinkFacts {
+            address: "192.0.2.2:2377".parse().unwrap(),
+            round_trip: Some(Duration::from_micros(432)),
+            patience: Duration::from_secs(15),
+        };
         facts.nodes[1].link = Some(link);
         let report = StatusReport::new(&facts);
         assert!(report.agree && report.quorum && report.warnings.is_empty(), "{report:?}");
@@ -289,7 +295,10 @@ mod tests {
         assert_eq!(json["Leases"][0]["Lease"], "catalog");
         assert_eq!(json["Nodes"][0]["State"], "ready");
         assert!(json["Nodes"][0]["Link"].is_null());
-        assert_eq!(json["Nodes"][1]["Link"], serde_json::json!({"Address": "192.0.2.2:2377", "RoundTripMs": 0.432}));
+        assert_eq!(
+            json["Nodes"][1]["Link"],
+            serde_json::json!({"Address": "192.0.2.2:2377", "RoundTripMs": 0.432, "PatienceMs": 15_000})
+        );
     }
 
     #[test]

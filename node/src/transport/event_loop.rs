@@ -63,7 +63,14 @@ const PER_PEER_MAX: u32 = 8;
 const CONNECTIONS_MAX: u32 = 4096;
 
 /// Number of streams on one connection from which yamux ends it; see [`super::link::STREAMS`].
-const YAMUX_STREAMS_MAX: usize = 4096;
+///
+/// Yamux has 1 GiB for the receive windows of a connection, reserves 256 KiB for each allowed stream, and lets windows
+/// grow by the rest. libp2p exposes only this number, so it is derived from that rest.
+const YAMUX_STREAMS_MAX: usize = ((1 << 30) - WINDOW_GROWTH_BYTES_MAX) / (256 << 10);
+
+/// Upper bound on the bytes by which the receive windows of one connection grow together. Half of a window is in
+/// flight at least, so this is enough for 500 Mbit/s at a round trip of 120 ms.
+const WINDOW_GROWTH_BYTES_MAX: usize = 16 << 20;
 
 /// Limits on concurrent joins, in total and per IPv4 address or IPv6 /64. Further nodes are told to retry.
 pub(super) const JOINS: Limits = Limits::new(16, 8);

@@ -13,6 +13,12 @@ use futures::{AsyncRead, AsyncWrite};
 use libp2p::tcp::tokio::TcpStream;
 use parking_lot::Mutex;
 
+/// Upper bound on the bytes that wait unsent in a socket. The rest waits in its stream, where a ping can overtake it.
+const UNSENT_BYTES_MAX: libc::c_int = 32 << 10;
+
+/// All flows between two nodes share one connection, which must not slow down for each lost packet as with CUBIC.
+const CONGESTION_CONTROL: &str = "bbr";
+
 /// The open sockets by their remote address, the oldest first. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Sockets(Arc<Mutex<BTreeMap<SocketAddr, Vec<RawFd>>>>);
@@ -25,8 +31,12 @@ pub(super) struct Socket {
 }
 
 impl Sockets {
+    /// Sets the options of a new socket and lists it.
     pub(super) fn register(self, stream: TcpStream) -> io::Result<Socket> {
         let remote = stream.0.peer_addr()?;
+        if let Err(error) = set_options(&stream) {
+            tracing::debug!(%remote, %error, "failed to tune a socket; it keeps the system's defaults");
+        }
         self.0.lock().entry(remote).or_default().push(stream.0.as_raw_fd());
         Ok(Socket { stream, remote, sockets: self })
     }
@@ -45,6 +55,17 @@ impl Sockets {
         };
         (result == 0 && info.tcpi_min_rtt != u32::MAX).then(|| Duration::from_micros(info.tcpi_min_rtt.into()))
     }
+}
+
+fn set_options(stream: &TcpStream) -> io::Result<()> {
+    let limit = std::ptr::from_ref(&UNSENT_BYTES_MAX).cast();
+    let length = size_of_val(&UNSENT_BYTES_MAX) as libc::socklen_t;
+    // SAFETY: the socket is open, and the kernel reads `length` bytes of a constant.
+    if unsafe { libc::setsockopt(stream.0.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, limit, length) } != 0
+    {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(rustix::net::sockopt::set_tcp_congestion(&stream.0, CONGESTION_CONTROL)?)
 }
 
 impl Drop for Socket {

@@ -54,8 +54,19 @@ pub(super) fn choose(
     settings: &BTreeMap<String, String>,
     is_member: bool,
 ) -> Result<Addresses, String> {
-    let chosen = Addresses::choose(&given(settings, config), config, &machine::addresses());
-    chosen.or_else(|error| resolved(settings).filter(|_| is_member).ok_or(error))
+    choose_on(machine::addresses(), config, settings, is_member)
+}
+
+fn choose_on(
+    mut machine: Machine,
+    config: &Config,
+    settings: &BTreeMap<String, String>,
+    is_member: bool,
+) -> Result<Addresses, String> {
+    let previous = resolved(settings).filter(|_| is_member);
+    // A member whose DHCP lease is late must not move to IPv6, which the others may lack.
+    machine.route.take_if(|ip| ip.is_ipv6() && previous.is_some_and(|previous| previous.advertised.is_ipv4()));
+    Addresses::choose(&given(settings, config), config, &machine).or_else(|error| previous.ok_or(error))
 }
 
 /// Returns provisional addresses for a node that is in no cluster yet. They need not be reachable.
@@ -155,6 +166,20 @@ mod tests {
     use clap::Parser;
 
     use super::*;
+
+    #[test]
+    fn an_ipv6_route_is_advertised_unless_the_member_has_used_ipv4() {
+        for (previous, want) in [
+            ("", "[fd00::6]:2377"),
+            ("0.0.0.0:2377 [fd00::5]:2377", "[fd00::6]:2377"),
+            ("0.0.0.0:2377 10.0.0.9:2377", "10.0.0.9:2377"),
+        ] {
+            let machine = Machine { route: "fd00::6".parse().ok(), ..Machine::default() };
+            let settings = BTreeMap::from([(RESOLVED.to_owned(), previous.to_owned())]);
+            let chosen = choose_on(machine, &Config::parse_from(["shoald"]), &settings, true).unwrap();
+            assert_eq!(chosen.advertised.to_string(), want);
+        }
+    }
 
     #[test]
     fn stored_addresses_apply_until_the_flags_change() {

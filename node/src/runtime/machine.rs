@@ -1,7 +1,7 @@
 //! Reads the host's name, architecture, addresses and routes, and sends notifications to systemd.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::value::RANGES_MAX;
@@ -18,13 +18,19 @@ pub fn architecture() -> String {
     rustix::system::uname().machine().to_string_lossy().into_owned()
 }
 
-/// Returns the source address of this machine's default route; `None` without a route.
+/// Returns the source address of this machine's default route, of IPv4 if it has both; `None` without a route.
 ///
-/// Connecting a datagram socket sends nothing. The destination is in TEST-NET-1 (RFC 5737), which no host uses.
+/// Connecting a datagram socket sends nothing. The destinations are reserved for documentation (RFC 5737, RFC 3849).
 pub fn default_route_address() -> Option<IpAddr> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
-    socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
-    socket.local_addr().ok().map(|address: SocketAddr| address.ip()).filter(|ip| !ip.is_unspecified())
+    let source = |any: IpAddr, destination: IpAddr| {
+        let socket = UdpSocket::bind((any, 0)).ok()?;
+        socket.connect((destination, 9)).ok()?;
+        let ip = socket.local_addr().ok()?.ip();
+        let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+        (!ip.is_unspecified() && !is_link_local).then_some(ip)
+    };
+    source(Ipv4Addr::UNSPECIFIED.into(), [192, 0, 2, 1].into())
+        .or_else(|| source(Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into()))
 }
 
 /// The shortest prefix of a range that counts as used, in bits.

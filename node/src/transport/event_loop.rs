@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -182,6 +182,13 @@ pub(super) fn start(
     swarm
         .listen_on(multiaddr(listen))
         .map_err(|error| TransportError::Listen { address: listen, source: io::Error::other(error) })?;
+    // 0.0.0.0 is the default, also of Docker's clients, so it has to cover the address that others are told to dial.
+    if listen.ip() == Ipv4Addr::UNSPECIFIED && advertise.is_ipv6() {
+        let address = SocketAddr::from((Ipv6Addr::UNSPECIFIED, listen.port()));
+        if let Err(error) = swarm.listen_on(multiaddr(address)) {
+            tracing::warn!(%address, ?error, "failed to listen on IPv6; advertise an IPv4 address instead");
+        }
+    }
     let (task_events, task_receiver) = mpsc::channel(TASK_EVENTS_MAX);
     let service = EventLoop {
         swarm,

@@ -314,3 +314,20 @@ async fn a_far_member_is_dialled_for_its_first_stream() {
     let error = a.handle.open_tunnel(gone.id).await.err().map(|error| error.kind());
     assert_eq!(error, Some(io::ErrorKind::NotConnected), "the caller does not wait for its timeout");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_default_listen_address_covers_an_advertised_ipv6_address() {
+    let cluster = TestCluster::new();
+    let key = NodeKey::generate();
+    let node = key.node_id();
+    let membership = Some(cluster.membership_at(&key, Role::Manager, NOW));
+    let listen = "0.0.0.0:0".parse().unwrap();
+    let advertise = "[::1]:0".parse().unwrap();
+    let (sender, _events) = mpsc::channel(64);
+    let handle = spawn(TransportConfig { key, listen, advertise, membership, clock: now }, sender).await.unwrap();
+    let advertised = handle.advertise_address();
+    for address in [advertised, ([127, 0, 0, 1], advertised.port()).into()] {
+        let other = cluster.node(Role::Worker).await;
+        assert_eq!(other.handle.probe(node, address, DEADLINE).await, ProbeOutcome::Answered, "{address}");
+    }
+}

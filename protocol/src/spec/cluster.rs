@@ -28,7 +28,7 @@ pub struct ClusterSpec {
     pub orchestration: Orchestration,
     /// Settings of Raft. Without effect, because shoal does not use Raft; kept and shown.
     pub raft: Raft,
-    /// Heartbeat of the nodes. Without effect, because failed nodes are noticed within a second anyway; kept and shown.
+    /// Heartbeat of the nodes, which decides for how long one may be silent.
     pub dispatcher: Dispatcher,
     /// Settings of the nodes' certificates.
     #[serde(rename = "CAConfig")]
@@ -75,7 +75,7 @@ pub struct Raft {
     pub heartbeat_tick: i64,
 }
 
-/// The heartbeat of nodes, which is only kept and shown.
+/// The heartbeat of nodes. A silent node fails after three periods; at the default, sooner on a steady LAN.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Dispatcher {

@@ -58,6 +58,8 @@ pub struct StackService {
     pub after: Vec<Dependency>,
     /// True if another service waits for this one to complete.
     pub is_one_shot: bool,
+    /// True if the file expects all replicas to see the same volumes, as on the one machine of Compose.
+    pub shares_volumes: bool,
     /// How its image is built.
     pub build: Option<Build>,
     /// The bind mounts of the spec.

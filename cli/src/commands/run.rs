@@ -8,7 +8,8 @@ use shoal_protocol::detach_keys::DetachKeys;
 use shoal_protocol::docker_api::{Created, Service, Task};
 use shoal_protocol::spec::container::{AWAIT_CLIENT, STDIN_ONCE};
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
-use shoal_protocol::spec::{Mode, ReplicatedJob, RestartCondition, ServiceSpec, TaskTemplate};
+use shoal_protocol::spec::volume_sharing::{PER_REPLICA, VOLUMES};
+use shoal_protocol::spec::{Mode, ReplicatedJob, RestartCondition, ServiceSpec};
 use shoal_protocol::{Kind, TaskState};
 
 use crate::attach::{self, AttachedTask, Outcome, POLL_INTERVAL};
@@ -122,7 +123,7 @@ pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> 
 
 /// Creates the job and returns its ID.
 async fn create(client: &Client, args: &RunArgs) -> Result<String, CliError> {
-    let mut spec = build(args, base_template(client, args).await?)?;
+    let mut spec = build(args, base_spec(client, args).await?)?;
     let template = &mut spec.task_template;
     networks::change(&mut template.networks, &[], networks::resolve(client, &args.network).await?)?;
     secrets::change_secrets(
@@ -145,20 +146,23 @@ async fn create(client: &Client, args: &RunArgs) -> Result<String, CliError> {
     Ok(created.id)
 }
 
-/// Returns the task template that the flags change: that of the service, or one with the image alone.
-async fn base_template(client: &Client, args: &RunArgs) -> Result<TaskTemplate, CliError> {
+/// Returns the spec that the flags change: that of the service, or one with the image alone.
+async fn base_spec(client: &Client, args: &RunArgs) -> Result<ServiceSpec, CliError> {
     if !args.service {
-        let mut template = TaskTemplate::default();
-        template.container_spec.image.clone_from(&args.image);
-        return Ok(template);
+        let mut spec = ServiceSpec::default();
+        spec.task_template.container_spec.image.clone_from(&args.image);
+        return Ok(spec);
     }
     let name = short_names::resolve(client, &args.image).await?;
     let service: Service = client.get(&format!("/services/{}", escape(&name))).await?;
     Ok(one_off(service.spec))
 }
 
-/// Returns a service's task template without what makes a task one of its replicas.
-fn one_off(spec: ServiceSpec) -> TaskTemplate {
+/// Returns a spec with a service's task template, without what makes a task one of its replicas.
+fn one_off(spec: ServiceSpec) -> ServiceSpec {
+    // If each replica has volumes of its own, those of any replica will do.
+    let is_split = !spec.shares_volumes() && spec.common_mounts().next().is_some();
+    let labels = is_split.then(|| (VOLUMES.to_owned(), PER_REPLICA.to_owned())).into_iter().collect();
     let mut template = spec.task_template;
     if template.networks.is_empty() {
         template.networks = spec.networks;
@@ -169,12 +173,12 @@ fn one_off(spec: ServiceSpec) -> TaskTemplate {
     container.hostname.clear();
     container.healthcheck.get_or_insert_default().test = vec!["NONE".to_owned()];
     container.labels.remove(NAMESPACE_LABEL);
-    template
+    ServiceSpec { labels, task_template: template, ..ServiceSpec::default() }
 }
 
-fn build(args: &RunArgs, task_template: TaskTemplate) -> Result<ServiceSpec, CliError> {
+fn build(args: &RunArgs, base: ServiceSpec) -> Result<ServiceSpec, CliError> {
     let mode = Mode { replicated_job: Some(ReplicatedJob::default()), ..Mode::default() };
-    let mut spec = ServiceSpec { name: args.name.clone(), mode, task_template, ..ServiceSpec::default() };
+    let mut spec = ServiceSpec { name: args.name.clone(), mode, ..base };
     // A migration must not run twice: neither after it failed, nor beside itself on a node that is only cut off.
     spec.labels.insert(ON_NODE_LOSS.to_owned(), WAIT.to_owned());
     let template = &mut spec.task_template;

@@ -15,7 +15,9 @@ services:
     command: [sh, -c, 'while true; do echo tick; sleep 0.2; done']
     environment: {COLOUR: blue, SIZE: small}
     secrets: [key]
+    volumes: ['cache:/cache']
     deploy: {replicas: 3, update_config: {monitor: 1s}}
+volumes: {cache: }
 secrets:
   key: {file: ./key}
 ";

@@ -9,6 +9,7 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use shoal_compose::{NAMESPACE_LABEL, Stack};
+use shoal_protocol::Level;
 use shoal_protocol::docker_api::FileBody;
 use shoal_protocol::object::{TEMPLATE_DRIVER, Templating};
 use shoal_protocol::spec::mount::{MountKind, TmpfsOptions, VolumeOptions, clean_path};
@@ -77,6 +78,7 @@ pub(super) fn host_paths(stack: &Stack, sources: &Sources, cluster: &Cluster) ->
 
 /// Rewrites the bind mounts of a stack, and adds the secrets that they need.
 pub(super) fn translate(stack: &mut Stack, sources: &Sources, cluster: &Cluster) -> Result<Translation, String> {
+    share_named_volumes(stack, cluster);
     let (chosen, warnings) = storage::choose(stack, sources, cluster)?;
     let mut rewriter = Rewriter { stack: &stack.name, sources, chosen: &chosen, cluster, secrets: BTreeMap::new() };
     for service in &mut stack.services {
@@ -254,6 +256,20 @@ impl Rewriter<'_> {
 fn empty_directory(target: String) -> Mount {
     let tmpfs_options = Some(TmpfsOptions { mode: 0o755, ..TmpfsOptions::default() });
     Mount { kind: MountKind::Tmpfs, target, read_only: true, tmpfs_options, ..Mount::default() }
+}
+
+/// Keeps replicas on the node of their named volumes. Those that have a volume each already keep their data.
+fn share_named_volumes(stack: &mut Stack, cluster: &Cluster) {
+    if cluster.level.is_some_and(|level| level < Level::DATA_RULES) {
+        return;
+    }
+    for spec in stack.services.iter_mut().filter(|service| service.shares_volumes).map(|service| &mut service.spec) {
+        let is_split =
+            cluster.spec(&spec.name).is_some_and(|old| !old.shares_volumes() && old.common_mounts().next().is_some());
+        if !is_split && !spec.split_volumes().is_empty() {
+            spec.labels.insert(volume_sharing::VOLUMES.to_owned(), volume_sharing::SHARED.to_owned());
+        }
+    }
 }
 
 /// Has all replicas see the same files, and never start without them, unless the file says otherwise.

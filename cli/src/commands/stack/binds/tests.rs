@@ -49,6 +49,19 @@ fn a_mount_becomes_what_its_source_needs() {
 }
 
 #[test]
+fn replicas_share_a_named_volume_unless_they_were_deployed_for_swarm() {
+    let for_swarm = "services: {a: {image: i, volumes: ['v:/v'], deploy: {replicas: 2}}}\nvolumes: {v: }";
+    let for_compose = &for_swarm.replace("image: i", "image: i, restart: always")[..];
+    for (files, want) in [([for_compose; 2], true), ([for_swarm; 2], false), ([for_swarm, for_compose], false)] {
+        let mut fixture = Fixture::new();
+        for file in files {
+            fixture.deploy(file);
+        }
+        assert_eq!(fixture.cluster.services["s_a"].spec.shares_volumes(), want, "{files:?}");
+    }
+}
+
+#[test]
 fn the_names_by_which_data_are_found_never_change() {
     assert_eq!(object_name("shop", "./data/db"), "shop_data-db-436d180f");
     assert_ne!(object_name("shop", "./data-db"), object_name("shop", "./data/db"));

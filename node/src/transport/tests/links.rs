@@ -201,7 +201,9 @@ async fn probes_use_fresh_connections_and_disturb_nothing() {
     assert_eq!(a.handle.probe(NodeId(7), b.address(), DEADLINE).await, ProbeOutcome::Refused, "somebody else is there");
     let address = b.address();
     b.handle.shutdown().await;
-    assert_eq!(a.handle.probe(b.id, address, DEADLINE).await, ProbeOutcome::Refused, "nobody is there");
+    // The listener may still accept a connection while it closes.
+    let refused = async { while a.handle.probe(b.id, address, DEADLINE).await != ProbeOutcome::Refused {} };
+    tokio::time::timeout(DEADLINE, refused).await.expect("nobody is there");
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let limit = Duration::from_millis(300);
     assert_eq!(a.handle.probe(b.id, silent.local_addr().unwrap(), limit).await, ProbeOutcome::Silent, "nobody answers");

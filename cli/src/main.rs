@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn commands_of_dockers_client_are_answered_with_what_to_type() {
         for (line, want, unwanted) in [
-            ("shoal build .", "use Docker or another builder", "similar"),
+            ("shoal build .", "use 'shoal stack deploy --build'", "similar"),
             ("shoal -H unix:///s compose up", "use 'shoal stack deploy", "'completion'"),
             ("shoal service exec web sh", "use 'shoal exec'", "similar"),
             ("shoal scale web=2", "use 'shoal service scale'", "'secret'"),

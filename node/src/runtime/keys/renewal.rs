@@ -318,7 +318,9 @@ mod tests {
             loop {
                 worker.send(manager_key.node_id(), &PeerMessage::Gossip(Vec::new()), Priority::High);
                 // A connection that is no longer admitted is closed at once, long before this timeout.
-                if let Ok(event) = tokio::time::timeout(Duration::from_secs(1), manager_events.recv()).await {
+                if let Ok(event) = tokio::time::timeout(Duration::from_secs(1), manager_events.recv()).await
+                    && !matches!(event, Some(TransportEvent::DataReceived { .. } | TransportEvent::PathMeasured { .. }))
+                {
                     return event.unwrap();
                 }
             }

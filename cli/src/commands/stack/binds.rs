@@ -73,7 +73,10 @@ pub(super) fn read_sources(stack: &Stack) -> Sources {
 pub(super) fn host_paths(stack: &Stack, sources: &Sources, cluster: &Cluster) -> Vec<String> {
     let running = storage::predecessors(stack, sources, cluster).into_values().flatten();
     let running = running.filter(|mount| mount.kind == MountKind::Bind).map(|mount| clean_path(&mount.source));
-    running.chain(sources.keys().cloned()).collect::<BTreeSet<_>>().into_iter().collect()
+    // A task gets the daemon's own socket in place of Docker's, and a template is expanded on its node.
+    let written = stack.services.iter().flat_map(|service| &service.binds).map(|bind| clean_path(&bind.source));
+    let written = written.filter(|path| !path.ends_with("/docker.sock") && !path.contains("{{"));
+    running.chain(written).chain(sources.keys().cloned()).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// Rewrites the bind mounts of a stack, and adds the secrets that they need.

@@ -11,6 +11,7 @@ use shoal_protocol::spec::mount::{MountKind, clean_path};
 use shoal_protocol::spec::node_loss::NODE;
 use shoal_protocol::spec::{Availability, Mount, ServiceSpec};
 
+use super::source::is_runtime_path;
 use super::source::parents;
 use super::storage::{SOURCE_LABEL, creates_source, running_mount};
 use crate::commands::stack::cluster::Cluster;
@@ -84,7 +85,7 @@ fn binds(spec: &ServiceSpec) -> impl Iterator<Item = Mount> {
     mounts(spec).filter(|mount| mount.kind == MountKind::Bind)
 }
 
-/// Refuses a path that only other nodes have, and a new directory that a node which did not answer may have already.
+/// Refuses a path that no eligible node has, and a new directory that a node which did not answer may have already.
 fn check_sources(spec: &ServiceSpec, new: &BTreeSet<&str>, cluster: &Cluster) -> Result<(), String> {
     let name = &spec.name;
     for mount in binds(spec).filter(|_| spec.tasks_at_once().is_some_and(|tasks| tasks > 0)) {
@@ -105,6 +106,12 @@ fn check_sources(spec: &ServiceSpec, new: &BTreeSet<&str>, cluster: &Cluster) ->
                 "failed to mount {path} in {name}: it is on node {}, which the constraints rule out; change them, or \
                  copy it to a node that they allow",
                 node.description.hostname
+            ));
+        }
+        let is_deployed = running_mount(cluster, name, &mount.target).is_some();
+        if all_lack_it && is_runtime_path(path) && !creates_source(&mount) && !is_deployed {
+            return Err(format!(
+                "failed to mount {path} in {name}: no node has it; create it there, or remove the mount"
             ));
         }
     }

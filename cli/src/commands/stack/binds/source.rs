@@ -68,8 +68,7 @@ pub(crate) fn sources(stack: &Stack) -> Sources {
     for (index, service) in stack.services.iter().enumerate() {
         for bind in &service.binds {
             let path = clean_path(&bind.source);
-            let is_runtime = RUNTIME_DIRECTORIES.iter().any(|directory| Path::new(&path).starts_with(directory));
-            if path.contains("{{") || path == "/" || is_runtime && !bind.is_relative {
+            if path.contains("{{") || path == "/" || is_runtime_path(&path) && !bind.is_relative {
                 continue;
             }
             let key = key(&path, bind, &stack.directory);
@@ -85,6 +84,11 @@ pub(crate) fn sources(stack: &Stack) -> Sources {
         }
     }
     sources
+}
+
+/// Returns true for a path that the kernel or a running program provides, and that is never created or sent.
+pub(super) fn is_runtime_path(path: &str) -> bool {
+    RUNTIME_DIRECTORIES.iter().any(|directory| Path::new(path).starts_with(directory))
 }
 
 fn key(path: &str, bind: &Bind, project: &str) -> String {

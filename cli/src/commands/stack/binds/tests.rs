@@ -62,6 +62,14 @@ fn replicas_share_a_named_volume_unless_they_were_deployed_for_swarm() {
 }
 
 #[test]
+fn the_plan_names_a_device_or_label_that_no_node_has() {
+    let refusal = Fixture::new().plan(&file(&["/dev/dri:/dev/dri"])).err().unwrap();
+    assert!(refusal.contains("/dev/dri in s_a: no node has it"), "{refusal}");
+    let plan = Fixture::new().plan("services: {a: {image: i, deploy: {placement: {constraints: [node.labels.a==b]}}}}");
+    assert!(plan.unwrap().warnings[0].contains("no node satisfies node.labels.a==b"));
+}
+
+#[test]
 fn the_names_by_which_data_are_found_never_change() {
     assert_eq!(object_name("shop", "./data/db"), "shop_data-db-436d180f");
     assert_ne!(object_name("shop", "./data-db"), object_name("shop", "./data/db"));

@@ -34,6 +34,7 @@ pub(crate) fn plan(stack: Stack, binds: Translation, prunes: bool, cluster: &Clu
         let old = running.map(|running| &running.spec);
         plan.warnings.extend(old.and_then(|old| node_loss_warning(&service.spec, old)));
         plan.warnings.extend(split_volume_warnings(&service.spec, old));
+        plan.warnings.extend(constraint_warning(&service.spec, cluster));
         let mut step = service_step(service, running, cluster);
         if step.action != Action::Keep {
             changed.push(Previous {
@@ -173,6 +174,15 @@ fn plan_record(changed: Vec<Previous>, cluster: &Cluster, plan: &mut Plan) -> Re
     }
     plan.record = RecordChange::Replace(config);
     record
+}
+
+/// Returns a warning if no node satisfies a service's constraints. It is no error, as a node may get its label later.
+fn constraint_warning(spec: &ServiceSpec, cluster: &Cluster) -> Option<String> {
+    let constraints = spec.task_template.placement.constraints.join(", ");
+    let wants_tasks = spec.tasks_at_once().is_some_and(|tasks| tasks > 0);
+    (wants_tasks && !constraints.is_empty() && cluster.eligible_nodes(spec).is_empty()).then(|| {
+        format!("{} will not start, as no node satisfies {constraints}; label a node, or change that", spec.name)
+    })
 }
 
 /// Returns a warning if a file undoes `--on-node-loss wait` by leaving it out.

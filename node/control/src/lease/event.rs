@@ -69,7 +69,8 @@ pub enum Action {
         /// The complete new state.
         durable: Durable,
     },
-    /// This node now holds a lease. It first has to merge the state of the voters that [`super::Leases::granters`] names.
+    /// This node now holds a lease. It first has to merge the state of the voters that [`super::Leases::granters`]
+    /// names.
     Acquired {
         /// The lease that was acquired.
         lease: LeaseId,

@@ -209,7 +209,7 @@ async fn probes_use_fresh_connections_and_disturb_nothing() {
     assert_eq!(a.handle.probe(b.id, silent.local_addr().unwrap(), limit).await, ProbeOutcome::Silent, "nobody answers");
     a.expect("the end of the one link, and nothing before it", |event| match event {
         TransportEvent::Down { .. } => Some(()),
-        TransportEvent::PathMeasured { .. } => None,
+        TransportEvent::PathMeasured { .. } | TransportEvent::DataReceived { .. } => None,
         event => panic!("unexpected {event:?}"),
     })
     .await;

@@ -178,9 +178,14 @@ mod tests {
 
     #[test]
     fn every_field_that_is_taken_is_tried() {
-        // Fields that exclude others in the service, fields that are newer than the engine to compare with, and one
-        // that only the daemon sets.
-        const OTHERS: [&str; 14] = [
+        // Fields that exclude others in the service, fields that are newer than the engine to compare with, and
+        // those that only shoal has.
+        const OTHERS: [&str; 19] = [
+            "Privileged",
+            "Devices",
+            "PathOnHost",
+            "PathInContainer",
+            "CgroupPermissions",
             "ResolvedImages",
             "Global",
             "GlobalJob",

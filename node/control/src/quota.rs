@@ -16,7 +16,7 @@ pub trait Source: Ord + Clone {
     }
 }
 
-/// An address stands for its [`crate::connections::network`].
+/// An address stands for its [`crate::connections::client_key`].
 impl Source for IpAddr {}
 /// A published port.
 impl Source for u16 {}

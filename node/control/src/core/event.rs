@@ -160,7 +160,7 @@ impl Event {
     }
 }
 
-/// A command for the shells. What they may log or count is in [`super::News`] instead.
+/// A command for the shells. What they may log or count is in [`super::TelemetryBatch`] instead.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
     /// Send a message to another node. It may get lost.

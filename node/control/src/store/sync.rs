@@ -3,7 +3,7 @@
 //!
 //! Every message fits into a frame. Whatever does not fit is left out and differs again in the next round. If a round
 //! brought changes, the next one may begin at once. The caller checks and merges the received records
-//! ([`super::authority`], [`Store::merge`]); nothing here changes a record.
+//! ([`super::acceptance`], [`Store::merge`]); nothing here changes a record.
 //!
 //! A node does not list collected tombstones. So a peer that missed one learns of it only in a round in which the peer
 //! itself lists its records. That is why each of two nodes begins rounds with the other.

@@ -2,7 +2,7 @@
 //! contain, nothing outside of the target is touched.
 //!
 //! A layer becomes the tree that Docker's engines make of it, oddities included, because images are tested with those.
-//! Its whiteouts become those of overlayfs. Archives of volumes have the format of [`super::pack`]. Sources:
+//! Its whiteouts become those of overlayfs. Archives of volumes have the format of [`mod@super::pack`]. Sources:
 //! OCI image specification 1.1, "Image Layer Filesystem Changeset"; moby, `go-archive`, `Unpack`; containerd,
 //! `pkg/archive`, `applyNaive`; kernel documentation of overlayfs.
 

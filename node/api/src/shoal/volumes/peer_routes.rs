@@ -27,8 +27,8 @@ use crate::{Api, ApiError};
 /// node.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Header of the response with a volume's files: the number of the copy, as [`shoal_containers::moves::Sources::files`]
-/// returns it.
+/// Header of the response with a volume's files: the number of the copy, as
+/// [`shoal_containers::moves::SourceClient::files`] returns it.
 pub const COPY_HEADER: &str = "x-shoal-copy";
 
 impl From<MoveError> for ApiError {

@@ -94,7 +94,8 @@ fn reached_from_the_same_port(lab: &Lab) -> Result<()> {
     shoal.ok(&["network", "create", "-d", "overlay", "app"])?;
     for (name, place) in [("web", "node.hostname==n3"), ("client", "node.hostname==n1")] {
         let args = ["--name", name, "--network", "app", "--constraint", place, "--on-node-loss", "wait", IMAGE];
-        shoal.ok(&[&CREATE[..], &args].concat())?;
+        // Connections to a replica that waits for its node are kept. Those to a task of a global service are reset.
+        shoal.ok(&[&CREATE[..], &["--mode", "global"], &args].concat())?;
     }
     let client = wait_found(lab, "client", 1)?.into_values().next().context("no client")?;
     let web = *client.resolve("web")?.context("no web")?.first().context("no virtual address")?;

@@ -1,0 +1,1 @@
+//! The front door: a reverse proxy for HTTP and HTTPS.

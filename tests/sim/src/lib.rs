@@ -20,6 +20,7 @@ use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{Level, NodeId, Now, TaskId, Time, WallTime};
 
 pub mod bootstrap;
+mod bottleneck;
 mod certificates;
 pub mod check;
 pub mod clocks;
@@ -38,6 +39,7 @@ pub mod upgrades;
 mod uplinks;
 pub mod workload;
 
+pub use bottleneck::Bottleneck;
 pub use counts::Counts;
 pub use host::{BROKEN_IMAGE, CRASHING_IMAGE, JOB_IMAGE};
 pub use specs::{create, spec};
@@ -137,6 +139,8 @@ pub struct Sim {
     cut: BTreeSet<usize>,
     /// The uplinks of the hosts that are not on the common LAN.
     uplinks: BTreeMap<usize, Uplink>,
+    /// The queues of the uplinks that have a limited rate.
+    backlogs: BTreeMap<usize, uplinks::Backlog>,
     /// The end of each host's latest outage.
     outages: BTreeMap<usize, Time>,
     /// Directions of links in which no message arrives: sender, receiver.
@@ -185,6 +189,7 @@ impl Sim {
             places: BTreeMap::new(),
             cut: BTreeSet::new(),
             uplinks: BTreeMap::new(),
+            backlogs: BTreeMap::new(),
             outages: BTreeMap::new(),
             mute: BTreeSet::new(),
             links: BTreeMap::new(),

@@ -177,7 +177,7 @@ impl Sim {
             delay += self.random.random_range(100..1_000);
         }
         // A connection preserves the order of its messages.
-        let at = (self.now + self.transit(from, peer) + Duration::from_millis(delay))
+        let at = (self.now + self.transit(from, peer, Some(&message)) + Duration::from_millis(delay))
             .max(self.hosts[from].last_arrival(peer));
         self.hosts[from].set_last_arrival(peer, at);
         let event = Box::new(Event::Message { from: self.hosts[from].id, message });

@@ -152,6 +152,13 @@ run_networks() {
   run_cluster
 }
 
+part links 10 'real clusters: links that are far, lossy, narrow or behind NAT' \
+  node/src/transport node/control/src/{lease,view} tests/src/{lab/,traffic,wan}
+claims_modules links switch
+run_links() {
+  run_cluster
+}
+
 part databases 10 'real clusters: volumes that move, and PostgreSQL while machines fail' \
   node/containers/src/{moves,embedded/volumes,embedded/storage/volumes} node/control/src/orchestrator tests/src/database tests/stacks/database
 claims_modules database volumes

@@ -7,6 +7,7 @@
 //! A test cluster's state is in its directory. So any process can open it, and [`Lab::down`] removes everything, even
 //! if the process that created it has crashed.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -23,11 +24,17 @@ use crate::wait::wait_until;
 
 pub mod engine;
 pub mod hosts;
+mod link;
+mod nat;
 pub mod network;
 pub mod node;
 pub mod process;
+mod shaper;
 
+pub use link::Link;
+pub use nat::Nat;
 pub use node::Node;
+pub use shaper::Shaper;
 
 /// Upper bound on the nodes of a test cluster: a node's number is the last byte of its address.
 pub const NODES_MAX: usize = 200;
@@ -113,6 +120,9 @@ pub struct LabConfig {
     pub bare: bool,
     /// Number of nodes up to which all are linked; `None` for the daemon's default.
     pub mesh_limit: Option<usize>,
+    /// The nodes that are behind a router, each with the way in which that translates at first.
+    #[serde(default)]
+    pub nat: BTreeMap<usize, Nat>,
 }
 
 impl LabConfig {
@@ -128,6 +138,7 @@ impl LabConfig {
             bin_dir: bin_dir()?,
             bare: false,
             mesh_limit: None,
+            nat: BTreeMap::new(),
         })
     }
 
@@ -137,6 +148,12 @@ impl LabConfig {
         }
         if self.managers == 0 || self.managers > self.nodes {
             bail!("{} nodes have 1 to {} managers, not {}", self.nodes, self.nodes, self.managers);
+        }
+        if let Some(index) = self.nat.keys().find(|index| !(1..=self.nodes).contains(index)) {
+            bail!("there is no node {index} to put behind NAT, only 1 to {}", self.nodes);
+        }
+        if !self.nat.is_empty() && (self.layout != Layout::Namespaces || self.nodes > nat::NODES_MAX) {
+            bail!("NAT needs namespaces with IPv4, and at most {} nodes", nat::NODES_MAX);
         }
         for binary in ["shoal", "shoald"] {
             if !self.bin_dir.join(binary).is_file() {
@@ -200,6 +217,7 @@ impl Lab {
         if lab.config.layout.has_namespaces() {
             network::SHOAL.up(lab.config.nodes)?;
         }
+        lab.config.nat.iter().try_for_each(|(index, nat)| lab.node(*index).insert_router(*nat))?;
         engine::up(&lab)?;
         Ok(lab)
     }
@@ -327,6 +345,7 @@ impl Lab {
         }
         for node in self.nodes() {
             results.push(node.crash().map(|_| ()));
+            results.push(node.stop_shaper());
         }
         results.push(engine::down(self));
         if self.config.layout.has_namespaces() {

@@ -1,7 +1,8 @@
 //! Network namespaces, cables and switches, made with iproute2.
 //!
 //! Host *i* is the namespace `<prefix>-i`. Its `eth0` is a cable to port `p<i>` of the namespace `<prefix>-sw`, where
-//! two bridges act as the two switches.
+//! two bridges act as the two switches. A router for NAT, `<prefix>-r<i>`, can take the host's end of the cable, and a
+//! shaper can sit between the port and the switch.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -20,10 +21,13 @@ pub const SHOAL: Network = Network { prefix: "shoal", subnet: 78 };
 pub const SWARM: Network = Network { prefix: "swarm", subnet: 77 };
 
 /// Host number of the switch itself, from which clients send their requests.
-const CLIENTS: usize = 254;
+pub(super) const CLIENTS: usize = 254;
 
 /// Timeout of one `ip` command; removing a namespace waits for its last packets.
 const IP_WAIT: Duration = Duration::from_secs(30);
+
+/// Upper bound on the frames that wait for a shaper. It is high, so that only the link's own queue drops any.
+const TAP_FRAMES_MAX: usize = 10_000;
 
 /// One of the two switches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,6 +66,11 @@ impl Network {
         format!("{}-sw", self.prefix)
     }
 
+    /// Returns the name of the namespace of a host's router.
+    pub(super) fn router(self, index: usize) -> String {
+        format!("{}-r{index}", self.prefix)
+    }
+
     /// Returns a host's IPv4 address.
     pub fn address(self, index: usize) -> Ipv4Addr {
         Ipv4Addr::new(10, self.subnet, 0, u8::try_from(index).unwrap_or(u8::MAX))
@@ -82,34 +91,36 @@ impl Network {
             self.ip_at_switch(&["link", "add", side.bridge(), "type", "bridge"])?;
             self.ip_at_switch(&["link", "set", side.bridge(), "up"])?;
         }
+        // A bridge without an address of its own takes that of a port, and changes it when the port leaves.
+        self.ip_at_switch(&["link", "set", Side::First.bridge(), "address", &self.mac_text(CLIENTS)])?;
         let address = format!("{}/24", self.address(CLIENTS));
         self.ip_at_switch(&["addr", "add", &address, "dev", Side::First.bridge()])?;
         let address = format!("{}/64", self.address_v6(CLIENTS));
         self.ip_at_switch(&["addr", "add", &address, "dev", Side::First.bridge(), "nodad"])?;
-        (1..=hosts).try_for_each(|index| self.lay_cable(index))
+        (1..=hosts).try_for_each(|index| self.lay_cable(index, self.namespace(index)))
     }
 
-    fn mac(self, index: usize) -> String {
-        format!("02:{}:00:00:00:{index:02x}", self.subnet)
+    /// Returns the hardware address that the switch sees of a host. In hexadecimal it shows the digits of the subnet.
+    pub(super) fn mac(self, index: usize) -> [u8; 6] {
+        [2, self.subnet / 10 * 16 + self.subnet % 10, 0, 0, 0, u8::try_from(index).unwrap_or(u8::MAX)]
+    }
+
+    fn mac_text(self, index: usize) -> String {
+        self.mac(index).map(|byte| format!("{byte:02x}")).join(":")
     }
 
     /// Tells each host the hardware addresses of all others. All namespaces share the kernel's table of learned ones,
     /// which has room for 1,024.
     pub fn introduce(self, hosts: usize) -> Result<()> {
-        let entry = |other| format!("neigh replace {} lladdr {} dev eth0\n", self.address(other), self.mac(other));
+        let entry = |other| format!("neigh replace {} lladdr {} dev eth0\n", self.address(other), self.mac_text(other));
         let entries: String = (1..=hosts).map(entry).collect();
-        for index in 1..=hosts {
-            let mut command = Command::new("ip");
-            command.args(["-n", &self.namespace(index), "-batch", "-"]);
-            shoal::run_with(command, entries.clone(), IP_WAIT)?.success()?;
-        }
-        Ok(())
+        (1..=hosts).try_for_each(|index| ip_batch(&self.namespace(index), &entries))
     }
 
-    fn lay_cable(self, index: usize) -> Result<()> {
-        let name = self.namespace(index);
+    /// Creates the namespace `name` with the cable and the addresses of host `index`.
+    fn lay_cable(self, index: usize, name: String) -> Result<()> {
         let port = port(index);
-        let mac = self.mac(index);
+        let mac = self.mac_text(index);
         let address = format!("{}/24", self.address(index));
         let gateway = self.address(CLIENTS).to_string();
         ip(&["netns", "add", &name])?;
@@ -129,12 +140,40 @@ impl Network {
     pub fn renew(self, index: usize) -> Result<()> {
         ip(&["netns", "del", &self.namespace(index)])?;
         self.ip_at_switch(&["link", "del", &port(index)])?;
-        self.lay_cable(index)
+        self.lay_cable(index, self.namespace(index))
+    }
+
+    /// Gives a host's cable and addresses to a new namespace for its router.
+    pub(super) fn move_cable_to_router(self, index: usize) -> Result<()> {
+        self.ip_at_switch(&["link", "del", &port(index)])?;
+        self.lay_cable(index, self.router(index))
+    }
+
+    /// Bridges a host's cable to the first of its [`taps`], and plugs the second into the first switch in its place.
+    pub(super) fn divert(self, index: usize) -> Result<()> {
+        let [inner, outer] = taps(index);
+        let port = port(index);
+        let bridge = format!("join{index}");
+        let switch = Side::First.bridge();
+        if !self.has_device(&bridge) {
+            self.ip_at_switch(&["link", "add", &bridge, "type", "bridge", "mcast_snooping", "0"])?;
+        }
+        // With ARP the new bridge would answer for the clients' address.
+        let commands = format!(
+            "link set {bridge} arp off up
+             link set {inner} txqueuelen {TAP_FRAMES_MAX} master {bridge} up
+             link set {outer} txqueuelen {TAP_FRAMES_MAX} master {switch} up
+             link set {port} master {bridge}"
+        );
+        ip_batch(&self.switch(), &commands)
     }
 
     /// Plugs a host's cable into a switch.
     pub fn plug(self, index: usize, side: Side) -> Result<()> {
-        self.ip_at_switch(&["link", "set", &port(index), "master", side.bridge(), "up"])
+        let port = port(index);
+        let [_, outer] = taps(index);
+        let plug = if self.has_device(&outer) { &outer } else { &port };
+        ip_batch(&self.switch(), &format!("link set {plug} master {}\nlink set {port} up", side.bridge()))
     }
 
     /// Unplugs a host's cable.
@@ -148,7 +187,7 @@ impl Network {
         for entry in entries.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let rest = name.strip_prefix(self.prefix).and_then(|rest| rest.strip_prefix('-'));
-            if rest.is_some_and(|rest| rest == "sw" || rest.parse::<u8>().is_ok()) {
+            if rest.is_some_and(|rest| rest == "sw" || rest.trim_start_matches('r').parse::<u8>().is_ok()) {
                 ip(&["netns", "del", &name])?;
             }
         }
@@ -160,6 +199,10 @@ impl Network {
         Some(namespace_path(&self.namespace(index))).filter(|path| path.exists())
     }
 
+    fn has_device(self, name: &str) -> bool {
+        self.ip_at_switch(&["link", "show", "dev", name]).is_ok()
+    }
+
     fn ip_at_switch(self, args: &[&str]) -> Result<()> {
         ip(&[&["-n", &self.switch()], args].concat())
     }
@@ -167,6 +210,19 @@ impl Network {
 
 fn port(index: usize) -> String {
     format!("p{index}")
+}
+
+/// Returns the names of a shaper's devices: towards the host, and towards the switch.
+pub(super) fn taps(index: usize) -> [String; 2] {
+    [format!("inner{index}"), format!("outer{index}")]
+}
+
+/// Runs commands of `ip`, one in each line, in a named namespace.
+pub(crate) fn ip_batch(namespace: &str, commands: &str) -> Result<()> {
+    let mut command = Command::new("ip");
+    command.args(["-n", namespace, "-batch", "-"]);
+    let output = shoal::run_with(command, format!("{commands}\n"), IP_WAIT)?;
+    output.success().map(drop).map_err(|error| error.context(format!("ip in {namespace}: {commands}")))
 }
 
 fn ip(args: &[&str]) -> Result<()> {

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use rustix::process::Signal;
 
 use super::{Driver, Lab, Layout, PORT, address, engine, network, process};
@@ -19,6 +19,8 @@ use crate::wait::wait_until;
 
 /// Timeout until killed processes are gone.
 const DEATH_WAIT: Duration = Duration::from_secs(20);
+
+const METRICS_WAIT: Duration = Duration::from_secs(10);
 
 /// A node of a test cluster.
 #[derive(Debug, Clone, Copy)]
@@ -30,9 +32,9 @@ pub struct Node<'a> {
 }
 
 impl Node<'_> {
-    /// Returns the node's address in the test cluster's network.
+    /// Returns the node's address in the test cluster's network. Behind NAT that is its public address.
     pub fn address(self) -> IpAddr {
-        address(self.lab.config.layout, self.index)
+        self.changed_address().unwrap_or_else(|| address(self.lab.config.layout, self.index))
     }
 
     /// Returns true if the node joins as a manager.
@@ -103,6 +105,15 @@ impl Node<'_> {
             Driver::Embedded => process::of_tasks(&id),
             Driver::Docker => engine::tasks(self, &id).unwrap_or_default(),
         }
+    }
+
+    /// Returns the value of a series of the daemon's metrics, given with its labels; 0 if nothing was counted yet.
+    pub fn metric(self, series: &str) -> Result<u64> {
+        let answer = crate::http::unix(&self.socket(), "GET", "/metrics", "", METRICS_WAIT)?;
+        ensure!(answer.status == 200, "node {} shows no metrics: status {}", self.index, answer.status);
+        let text = String::from_utf8(answer.body).context("metrics are not text")?;
+        let value = text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+        value.map_or(Ok(0), str::parse).with_context(|| format!("{series} is not a count"))
     }
 
     /// Restarts the node's own engine, as an upgrade of Docker does. Its containers end.
@@ -210,7 +221,8 @@ impl Node<'_> {
 
     fn arguments(self, port: u16) -> Result<Vec<String>> {
         let config = &self.lab.config;
-        let address = self.address();
+        // Behind NAT a daemon is told nothing about its addresses, as by a user who sets no flags.
+        let address = if self.is_behind_nat() { Ipv4Addr::UNSPECIFIED.into() } else { self.address() };
         let text = |path: PathBuf| path.to_string_lossy().into_owned();
         let mut arguments: Vec<String> = [
             // The test's daemons do not read the configuration of this machine's daemon.
@@ -218,7 +230,6 @@ impl Node<'_> {
             ("--data-dir", text(self.data_dir())),
             ("--host", format!("unix://{}", text(self.socket()))),
             ("--listen-addr", SocketAddr::new(address, port).to_string()),
-            ("--advertise-addr", address.to_string()),
             ("--hostname", format!("n{}", self.index)),
             ("--driver", config.driver.name().to_owned()),
             ("--log-level", std::env::var("SHOAL_LAB_LOG").unwrap_or_else(|_| "info".to_owned())),
@@ -226,6 +237,9 @@ impl Node<'_> {
         .into_iter()
         .flat_map(|(flag, value)| [flag.to_owned(), value])
         .collect();
+        if !self.is_behind_nat() {
+            arguments.extend(["--advertise-addr".to_owned(), address.to_string()]);
+        }
         if let Some(host) = engine::docker_host(self) {
             arguments.extend(["--docker-host".to_owned(), host]);
         }

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
-use shoal_tests::lab::{Driver, Lab, LabConfig};
+use shoal_tests::lab::{Driver, Lab, LabConfig, Nat, Shaper};
+use shoal_tests::pack_image;
 
 mod calls;
 mod chaos;
 mod demo;
 mod fuzz;
-mod pack_image;
+mod link;
 mod record_release;
 mod rivals;
 
@@ -49,6 +50,9 @@ enum Command {
         /// Number of nodes up to which all are linked to each other
         #[arg(long, value_name = "NODES")]
         mesh_limit: Option<usize>,
+        /// Put node I behind a router; KIND is masquerade (default), symmetric or one-to-one
+        #[arg(long, value_name = "I[=KIND]", value_parser = link::parse_nat)]
+        nat: Vec<(usize, Nat)>,
     },
     /// Kill all processes and remove everything
     Down,
@@ -82,6 +86,14 @@ enum Command {
     Heal {
         /// Numbers of the nodes, from 1
         i: Vec<usize>,
+    },
+    Link(link::LinkArgs),
+    Nat(link::NatArgs),
+    /// Carry the frames of a node's link until the test cluster is removed
+    #[command(hide = true)]
+    Shape {
+        /// Number of the node, from 1
+        i: usize,
     },
     /// Suspend the daemon of a node (SIGSTOP)
     Pause {
@@ -139,10 +151,11 @@ fn main() -> ExitCode {
 
 fn run(args: Args) -> Result<ExitCode> {
     match args.command {
-        Command::Up { n, managers, driver, bare, mesh_limit } => {
+        Command::Up { n, managers, driver, bare, mesh_limit, nat } => {
             let mut config = LabConfig::new(&args.dir, n, driver)?;
             config.managers = managers.unwrap_or(config.managers);
             (config.bare, config.mesh_limit) = (bare, mesh_limit);
+            config.nat = nat.into_iter().collect();
             up(Lab::create(config)?)?;
         }
         Command::Down => {
@@ -156,6 +169,9 @@ fn run(args: Args) -> Result<ExitCode> {
         Command::Start { i } => drop(node_of(&args.dir, i)?.node(i).start_and_wait(START_WAIT)?),
         Command::Cut { i } => Lab::open(&args.dir)?.cut(&i)?,
         Command::Heal { i } => Lab::open(&args.dir)?.heal(&i)?,
+        Command::Link(flags) => link::link(node_of(&args.dir, flags.i)?.node(flags.i), &flags)?,
+        Command::Nat(flags) => link::nat(node_of(&args.dir, flags.i)?.node(flags.i), &flags)?,
+        Command::Shape { i } => Shaper::insert(node_of(&args.dir, i)?.node(i))?.run()?,
         Command::Pause { i } => node_of(&args.dir, i)?.node(i).pause()?,
         Command::Resume { i } => node_of(&args.dir, i)?.node(i).resume()?,
         Command::Exec { i, command } => {

@@ -15,10 +15,11 @@ use sha2::{Digest, Sha256};
 const REPOSITORY: &str = "shoal/whoami";
 const TAG: &str = "latest";
 
-pub(crate) fn run(binary: &Path, output: &Path) -> Result<()> {
+/// Writes the demo image with the program `binary` to `output`.
+pub fn run(binary: &Path, output: &Path) -> Result<()> {
     let program = fs::read(binary).with_context(|| format!("failed to read {}", binary.display()))?;
     let architecture = architecture(&program).map_err(|error| anyhow!(error))?;
-    let archive = pack(&program, architecture)?;
+    let archive = pack(REPOSITORY, &program, architecture)?;
     // A crash must not leave half an archive under the final name.
     let partial = output.with_extension("partial");
     fs::File::create(&partial).and_then(|mut file| file.write_all(&archive))?;
@@ -49,7 +50,7 @@ fn architecture(program: &[u8]) -> Result<&'static str, String> {
     }
 }
 
-fn pack(program: &[u8], architecture: &str) -> Result<Vec<u8>> {
+pub(crate) fn pack(repository: &str, program: &[u8], architecture: &str) -> Result<Vec<u8>> {
     let mut layer = tar::Builder::new(Vec::new());
     append(&mut layer, "whoami", program, 0o755)?;
     let layer = layer.into_inner()?;
@@ -62,7 +63,7 @@ fn pack(program: &[u8], architecture: &str) -> Result<Vec<u8>> {
     }))?;
     let mut entry = descriptor("application/vnd.oci.image.manifest.v1+json", &manifest);
     entry["annotations"] = json!({
-        "io.containerd.image.name": format!("docker.io/{REPOSITORY}:{TAG}"),
+        "io.containerd.image.name": format!("docker.io/{repository}:{TAG}"),
         "org.opencontainers.image.ref.name": TAG,
     });
     entry["platform"] = json!({"architecture": architecture, "os": "linux"});
@@ -73,7 +74,7 @@ fn pack(program: &[u8], architecture: &str) -> Result<Vec<u8>> {
     });
     let docker_manifest = json!([{
         "Config": blob_path(&config),
-        "RepoTags": [format!("{REPOSITORY}:{TAG}")],
+        "RepoTags": [format!("{repository}:{TAG}")],
         "Layers": [blob_path(&layer)],
     }]);
 
@@ -152,8 +153,8 @@ mod tests {
 
     #[test]
     fn equal_input_gives_equal_archives_of_both_forms() {
-        let archive = pack(b"program", "amd64").unwrap();
-        assert_eq!(archive, pack(b"program", "amd64").unwrap());
+        let archive = pack(REPOSITORY, b"program", "amd64").unwrap();
+        assert_eq!(archive, pack(REPOSITORY, b"program", "amd64").unwrap());
         let mut reader = tar::Archive::new(archive.as_slice());
         let paths: Vec<String> =
             reader.entries().unwrap().map(|entry| entry.unwrap().path().unwrap().display().to_string()).collect();

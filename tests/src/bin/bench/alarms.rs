@@ -3,14 +3,14 @@
 //! The numbers come from the daemons' own counter `shoal_health_changes`, so even a short mistake is seen. Only the
 //! state *failed* is a false alarm. *Suspect* is merely a reason to probe a node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use shoal_tests::lab::network::SHOAL;
 use shoal_tests::lab::{Lab, Node};
-use shoal_tests::{evidence, http, shoal};
+use shoal_tests::{evidence, shoal};
 
 use super::failover::serve;
 use super::{LabArgs, Printer, five_nodes, load_average};
@@ -139,41 +139,12 @@ fn counts(lab: &Lab) -> Result<Counts> {
     let mut counts = Counts { suspect: 0, failed: 0, daemons: BTreeSet::new(), tasks: BTreeSet::new() };
     for node in lab.nodes() {
         counts.daemons.insert(node.daemon().with_context(|| format!("daemon {} ended", node.index))?);
-        let changes = health_changes(node)?;
-        counts.suspect += changes.get("suspect").copied().unwrap_or(0);
-        counts.failed += changes.get("failed").copied().unwrap_or(0);
+        let changes = |health: &str| node.metric(&format!("shoal_health_changes_total{{health=\"{health}\"}}"));
+        // Each daemon has marked the others as alive at least once. If that is missing, the counter itself is.
+        ensure!(changes("alive")? > 0, "node {} does not count changes of health", node.index);
+        counts.suspect += changes("suspect")?;
+        counts.failed += changes("failed")?;
     }
     counts.tasks = evidence::containers(lab).into_values().flatten().collect();
     Ok(counts)
-}
-
-/// Returns the number of times that a daemon changed the state of another node, by the new state.
-fn health_changes(node: Node<'_>) -> Result<BTreeMap<String, u64>> {
-    const LIMIT: Duration = Duration::from_secs(10);
-    let answer = http::unix(&node.socket(), "GET", "/metrics", "", LIMIT)?;
-    let text = String::from_utf8(answer.body).context("metrics are not text")?;
-    let changes = read_changes(&text);
-    // Each daemon has marked the others as alive at least once. If that is missing, the counter itself is.
-    ensure!(changes.contains_key("alive"), "node {} does not count its changes of mind", node.index);
-    Ok(changes)
-}
-
-fn read_changes(metrics: &str) -> BTreeMap<String, u64> {
-    let lines = metrics.lines().filter_map(|line| line.strip_prefix("shoal_health_changes_total{health=\""));
-    lines
-        .filter_map(|line| line.split_once("\"} "))
-        .filter_map(|(name, n)| Some((name.to_owned(), n.parse().ok()?)))
-        .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn changes_of_mind_are_read() {
-        let metrics = "# TYPE shoal_health_changes counter\nshoal_health_changes_total{health=\"alive\"} 4\n\
-                       shoal_health_changes_total{health=\"failed\"} 1\nother 3\n";
-        assert_eq!(read_changes(metrics), [("alive".to_owned(), 4), ("failed".to_owned(), 1)].into());
-    }
 }

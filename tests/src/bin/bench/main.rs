@@ -22,6 +22,7 @@ mod failover;
 mod growth;
 mod idle;
 mod ingress;
+mod links;
 mod load;
 mod networks;
 mod rollout;
@@ -63,6 +64,8 @@ struct Args {
     /// Only remove what a killed run left in the directory
     #[arg(long)]
     down: bool,
+    #[command(flatten)]
+    links: links::Options,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -105,6 +108,8 @@ enum Name {
     Ingress,
     /// Throughput between tasks in an overlay network, compared with Docker Swarm and wireguard-go
     Networks,
+    /// False alarms, failover and throughput on far, lossy and narrow links and behind NAT, compared with VXLAN
+    Links,
     /// Downtime of PostgreSQL while its service is changed and its machine fails
     Database,
     /// Failed requests under 200 requests per second while another node is killed
@@ -140,7 +145,7 @@ impl Printer {
             }
             Format::Text => {
                 let against = ratio.map(|ratio| format!("  ({ratio:.3} of {whom})")).unwrap_or_default();
-                println!("{name:<36} {value:>12.3} {unit:<12} n={n}{against}");
+                println!("{name:<40} {value:>12.3} {unit:<12} n={n}{against}");
             }
         }
     }
@@ -198,8 +203,12 @@ pub(crate) struct LabArgs {
 impl LabArgs {
     /// Returns the directory for the hosts of a Docker Swarm.
     pub(crate) fn swarm_dir(&self) -> PathBuf {
+        self.sibling_dir("-swarm")
+    }
+
+    fn sibling_dir(&self, suffix: &str) -> PathBuf {
         let mut name = self.dir.file_name().unwrap_or_default().to_owned();
-        name.push("-swarm");
+        name.push(suffix);
         self.dir.with_file_name(name)
     }
 }
@@ -244,6 +253,7 @@ fn run(args: &Args) -> Result<()> {
             Name::FalseAlarmsPause => alarms::false_alarms(&printer, &lab, Disturbance::Pause, args.duration)?,
             Name::Ingress => ingress::ingress(&printer, &lab)?,
             Name::Networks => networks::networks(&printer, &lab)?,
+            Name::Links => links::links(&printer, &lab, &args.links)?,
             Name::Database => database::database(&printer, &lab, args.swarm > 0)?,
             Name::LoadKill => load::under_load(&printer, &lab, Loss::Crash)?,
             Name::LoadCut => load::under_load(&printer, &lab, Loss::Cut)?,
@@ -258,7 +268,7 @@ fn down(args: &LabArgs) -> Result<()> {
     if args.dir.join("lab.json").exists() {
         Lab::open(&args.dir)?.down()?;
     }
-    swarm
+    swarm.and(links::down(args))
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use regex::Regex;
 use shoal_tests::isolation::stand_apart;
 use shoal_tests::lab::{Guard, Lab, LabConfig, Link, Nat};
 use shoal_tests::traffic::{Requests, Route, Transfer, mbit};
+use shoal_tests::wait::{parse_duration, wait_until};
 use shoal_tests::wan::{Bulk, Harm, Testbed};
 
 use super::{LabArgs, Printer, load_average};
@@ -22,12 +23,16 @@ const ROUND_TRIPS_MS: [u64; 4] = [1, 30, 120, 300];
 const LOSSES_PERCENT: [u8; 3] = [0, 1, 3];
 const OUTAGES_SECONDS: [u64; 4] = [1, 2, 4, 8];
 
-/// Rate of the links on which faults are tried, in Mbit/s.
+/// Rates of the links on which faults are tried and on which speed is measured, in Mbit/s.
 const NARROW_MBIT: f64 = 10.0;
+const WIDE_MBIT: f64 = 50.0;
 
 /// Time in which a transfer gets up to speed, and time for which it is then measured or fills the link.
 const WARM_UP: Duration = Duration::from_secs(5);
 const WINDOW: Duration = Duration::from_secs(10);
+
+/// Timeout until a manager has its share of the leases.
+const LEASE_WAIT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Options of 'links'")]
@@ -38,9 +43,12 @@ pub(crate) struct Options {
     /// Number of rows that run at once
     #[arg(long, default_value = "3")]
     jobs: NonZeroUsize,
-    /// Rate of the link in the rows of throughput and requests, in Mbit/s
-    #[arg(long, default_value_t = 50.0, value_name = "MBIT")]
-    rate: f64,
+    /// Rate of the link in Mbit/s (default: 10 for faults, else 50)
+    #[arg(long, value_name = "MBIT")]
+    rate: Option<f64>,
+    /// Length of the link's queue (default: a round trip, and at least 20ms)
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    queue: Option<Duration>,
     /// Option of the overlay network
     #[arg(long, value_name = "KEY=VALUE")]
     network_opt: Vec<String>,
@@ -131,10 +139,11 @@ impl Row {
         let (config, near, far, rate) = match self.table {
             Table::Faults => (LabConfig { nodes: 3, managers: 3, ..pair }, 2, 1, NARROW_MBIT),
             Table::FaultsBehindNat => (LabConfig { nat: [(2, Nat::Masquerade)].into(), ..pair }, 1, 2, NARROW_MBIT),
-            Table::Throughput | Table::Requests => (pair, 1, 2, options.rate),
+            Table::Throughput | Table::Requests => (pair, 1, 2, WIDE_MBIT),
         };
         let lab = Guard(Lab::create(config)?);
-        lab.node(far).set_link(Link::wan(self.round_trip_ms, self.loss_percent.into(), rate))?;
+        let link = Link::wan(self.round_trip_ms, self.loss_percent.into(), options.rate.unwrap_or(rate));
+        lab.node(far).set_link(Link { queue: options.queue.unwrap_or(link.queue), ..link })?;
         let flags: Vec<&str> = options.network_opt.iter().flat_map(|option| ["--opt", option]).collect();
         let measured = lab.form().and_then(|()| {
             lab.load_image()?;
@@ -156,6 +165,10 @@ impl Row {
             }
             Ok(harm)
         };
+        if testbed.far.is_manager() {
+            let has_lease = || Ok(testbed.far.metric("shoal_leases_held")? > 0);
+            wait_until("the far manager has a lease to lose", LEASE_WAIT, has_lease)?;
+        }
         let fill = |bulk| trial(format!("filled by {bulk:?}"), &|| testbed.fill(bulk, WINDOW));
         self.print_harm(printer, "filled", &Bulk::ALL.into_iter().map(fill).collect::<Result<Vec<_>>>()?);
         // On a LAN, silence is meant to count as a failure.

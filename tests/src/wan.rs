@@ -17,6 +17,9 @@ use crate::traffic::{Requests, Route, Transfer};
 use crate::wait::{wait_for, wait_until};
 use crate::{dns, evidence, http, pack_image};
 
+/// The series of a daemon's metrics that counts the leases which it failed to renew.
+pub const LEASES_EXPIRED: &str = r#"shoal_leases_lost_total{reason="expired"}"#;
+
 const NETWORK: &str = "wan";
 
 /// A service that starts with a task on each node, and whose tasks may move.
@@ -129,7 +132,7 @@ impl<'a> Testbed<'a> {
     /// harm. Fails if the connection between the hosts broke, as nothing can be concluded then.
     pub fn observe(&self, disturb: impl FnOnce() -> Result<()>) -> Result<Harm> {
         let verdicts = || self.sum(r#"shoal_health_changes_total{health="failed"}"#);
-        let leases_lost = || self.sum(r#"shoal_leases_lost_total{reason="expired"}"#);
+        let leases_lost = || self.sum(LEASES_EXPIRED);
         let verdicts_before = verdicts()?;
         let leases_before = leases_lost()?;
         let tasks_before = self.tasks()?;

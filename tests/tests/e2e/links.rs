@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use shoal_tests::lab::{Driver, Link, Nat};
-use shoal_tests::wan::{Bulk, Harm, Testbed};
+use shoal_tests::traffic::Transfer;
+use shoal_tests::wan::{Bulk, Harm, LEASES_EXPIRED, Testbed};
 
 use crate::{check, cluster};
 
@@ -14,9 +15,26 @@ const FILL: Duration = Duration::from_secs(10);
 #[test]
 #[ignore = "needs root"]
 fn a_filled_uplink_costs_a_manager_no_lease() -> Result<()> {
-    with_far_manager(|testbed| {
+    with_far_manager(far_link(), |testbed| {
         ensure!(testbed.far.metric("shoal_leases_held")? > 0, "the far manager has no lease to lose");
         fill(&testbed)
+    })
+}
+
+/// One frame of each download takes longer on this link than a lease lasts, so a renewal must not wait for its turn.
+#[test]
+#[ignore = "needs root"]
+fn many_downloads_on_a_narrow_uplink_cost_no_lease() -> Result<()> {
+    with_far_manager(Link { queue: Duration::from_millis(300), ..Link::wan(30, 0.0, 2.0) }, |testbed| {
+        ensure!(testbed.far.metric("shoal_leases_held")? > 0, "the far manager has no lease to lose");
+        // Otherwise the third manager, whose connection is idle, would grant the renewals.
+        testbed.far.set_link(Link { block_node: Some(3), ..testbed.far.link()? })?;
+        let before = testbed.far.metric(LEASES_EXPIRED)?;
+        let transfer = Transfer::start(&testbed.published, 64)?;
+        ensure!(transfer.mbit_during(FILL * 2) > 0.0, "nothing has arrived");
+        let lost = testbed.far.metric(LEASES_EXPIRED)? - before;
+        ensure!(lost == 0, "{lost} leases have expired");
+        transfer.stop()
     })
 }
 
@@ -29,7 +47,7 @@ fn a_filled_uplink_costs_a_worker_behind_nat_no_task() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn a_far_manager_outlasts_outages_and_is_replaced_when_it_is_gone() -> Result<()> {
-    with_far_manager(interrupt_and_lose)
+    with_far_manager(far_link(), interrupt_and_lose)
 }
 
 #[test]
@@ -56,9 +74,9 @@ fn interrupt_and_lose(testbed: Testbed<'_>) -> Result<()> {
 }
 
 /// The far node is the founder among three managers, which holds the leases.
-fn with_far_manager(test: impl FnOnce(Testbed<'_>) -> Result<()>) -> Result<()> {
+fn with_far_manager(link: Link, test: impl FnOnce(Testbed<'_>) -> Result<()>) -> Result<()> {
     let lab = cluster(3, Driver::Embedded, |_| {})?;
-    lab.node(1).set_link(far_link())?;
+    lab.node(1).set_link(link)?;
     lab.form()?;
     lab.load_image()?;
     check(&lab, Testbed::between(lab.node(2), lab.node(1), &[]).and_then(test))

@@ -177,6 +177,8 @@ impl Row {
             let harms = OUTAGES_SECONDS.into_iter().map(Duration::from_secs).map(interrupt);
             self.print_harm(printer, "outages", &harms.collect::<Result<Vec<_>>>()?);
         }
+        // A LAN counts as far while its queue is full, until the nodes have measured it again.
+        std::thread::sleep(WINDOW);
         printer.figure(&format!("{self}/failover"), testbed.lose_far_node()?.as_secs_f64(), "s", 1, None);
         Ok(())
     }

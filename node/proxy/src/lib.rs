@@ -1,1 +1,45 @@
-//! The front door: a reverse proxy for HTTP and HTTPS.
+//! The reverse proxy of a front door: terminates TLS, routes HTTP/1.1 and HTTP/2 requests by host and path, and
+//! balances them over backends.
+//!
+//! It knows nothing of the cluster. Its owner passes in listeners, a [`Table`] of routes and certificates, and a
+//! [`Connector`] that reaches backends. A request passes `listener`, `server`, `handler`, `forward`, `connect` and
+//! `pool`, in this order. docs/design/proxy.md explains the rules.
+
+#![forbid(unsafe_code)]
+
+mod balancer;
+mod clock;
+mod config;
+mod connect;
+mod connections;
+mod error;
+mod exchange;
+mod forward;
+mod forwarded;
+mod handler;
+mod handshake;
+mod headers;
+mod listener;
+mod metrics;
+mod pool;
+mod proxy_protocol;
+mod quota;
+mod request_body;
+mod router;
+mod server;
+mod stream;
+mod table;
+mod target;
+mod tls;
+mod upgrade;
+mod worker;
+
+pub use config::{Config, Connector, Limits};
+pub use handler::HEALTH_PATH;
+pub use listener::Proxy;
+pub use metrics::Metrics;
+pub use stream::{Stream, guarded};
+pub use table::{Backend, Endpoint, Protocol, Route, Scheme, Table};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,79 @@
+//! The settings that are fixed when the proxy starts.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tokio::runtime::Handle;
+
+use crate::metrics::Metrics;
+use crate::stream::Stream;
+use crate::table::Endpoint;
+
+/// Largest head of a request or a response, in bytes. A larger request gets 431.
+pub(crate) const HEAD_BYTES_MAX: u32 = 64 << 10;
+
+/// Bytes that are buffered for one direction of a request before its sender has to wait.
+pub(crate) const BUFFER_BYTES_MAX: usize = 128 << 10;
+
+/// The flow-control window of an HTTP/2 stream. A connection has twice as much, so one stalled stream blocks no other.
+pub(crate) const WINDOW_BYTES: u32 = 512 << 10;
+
+/// What a proxy needs from its owner.
+pub struct Config {
+    /// Single-threaded runtimes, at least one. A connection and all its requests stay on one of them.
+    pub runtimes: Vec<Handle>,
+    pub connector: Arc<dyn Connector>,
+    pub metrics: Arc<Metrics>,
+    pub limits: Limits,
+}
+
+/// Opens connections to backends.
+#[async_trait]
+pub trait Connector: Send + Sync + 'static {
+    /// Makes one attempt, which succeeds only once the backend has accepted. It may take long, as the proxy has
+    /// timeouts of its own. The stream has to fail when the backend's node is found dead.
+    async fn connect(&self, endpoint: Endpoint) -> io::Result<Box<dyn Stream>>;
+}
+
+/// The limits and timeouts of a proxy. A client is an IPv4 address or an IPv6 /64 network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limits {
+    /// Client connections; a further one evicts another or is closed. Also the limit on requests in flight, each of
+    /// which has a connection to a backend; a request beyond its client's share gets 429.
+    pub connections: usize,
+    /// TLS handshakes of one client in a second, after a burst of four times as many. Further ones wait.
+    pub handshakes_per_second: u32,
+    /// HTTP/2 requests that one client may reset in a second, after a burst of four times as many. A further reset
+    /// closes its connection.
+    pub resets_per_second: u32,
+    /// Time from accepting a connection to the end of its first request's head.
+    pub header_timeout: Duration,
+    /// Time from the last response of a connection to the end of the next request's head.
+    pub keep_alive_timeout: Duration,
+    /// Silence after which a connection is closed although it has open streams, or is from a trusted proxy.
+    pub idle_timeout: Duration,
+    /// Time in which one of a route's backends has to accept a connection.
+    pub connect_timeout: Duration,
+    /// Time for which a request waits while its route expects backends.
+    pub queue_timeout: Duration,
+    /// Longest silence before the head of a response, unless the route sets another.
+    pub response_timeout: Duration,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            connections: 16_384,
+            handshakes_per_second: 500,
+            resets_per_second: 100,
+            header_timeout: Duration::from_secs(10),
+            keep_alive_timeout: Duration::from_secs(75),
+            idle_timeout: Duration::from_secs(3600),
+            connect_timeout: Duration::from_secs(5),
+            queue_timeout: Duration::from_secs(30),
+            response_timeout: Duration::from_secs(60),
+        }
+    }
+}

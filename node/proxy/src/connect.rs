@@ -1,0 +1,136 @@
+//! Finds a connection for a request: from a pool, or by trying backends in turn and hedging slow attempts.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep_until};
+use tracing::debug;
+
+use crate::balancer::{self, Selected};
+use crate::error::Error;
+use crate::pool::Connection;
+use crate::router::ActiveRoute;
+use crate::table::Endpoint;
+use crate::worker::Worker;
+
+/// Time after which an attempt counts as failed for the balancer. It continues while the next backend is tried.
+const HEDGE_DELAY: Duration = Duration::from_millis(250);
+
+/// Delay before all backends are tried again after none took the connection.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// A connection that one request uses. It is closed on drop, unless it is released.
+pub(crate) struct Checkout {
+    pub(crate) backend: Selected,
+    pub(crate) connection: Connection,
+}
+
+impl Checkout {
+    /// Returns the connection to its pool.
+    pub(crate) fn release(self, worker: &Worker, now: Instant) {
+        self.backend.pools[worker.index].put(self.connection, now);
+    }
+}
+
+/// Returns a connection to a backend of `route`: one that has been idle for less than `idle_max`, or a new one.
+pub(crate) async fn checkout(
+    worker: &Worker,
+    route: &ActiveRoute,
+    idle_max: Duration,
+    now: Instant,
+) -> Result<Checkout, Error> {
+    let chosen = balancer::choose(&route.upstreams, &[], &mut *worker.rng.lock(), now);
+    let pooled = chosen.as_ref().and_then(|backend| backend.pools[worker.index].take(idle_max, now));
+    match (chosen, pooled) {
+        (Some(backend), Some(connection)) => Ok(Checkout { backend, connection }),
+        // Boxed, so that the future of every request does not have the size of this rare case.
+        (chosen, _) => Box::pin(connect(worker, route, chosen, Vec::new(), idle_max)).await,
+    }
+}
+
+/// Returns a connection for a request that failed at `failed`, to another backend if there is one. It is a new
+/// connection, since pooled ones may lead to the same dead node.
+pub(crate) async fn reconnect(worker: &Worker, route: &ActiveRoute, failed: Endpoint) -> Result<Checkout, Error> {
+    let has_other = route.upstreams.iter().any(|upstream| upstream.endpoint != failed);
+    let tried = Vec::from_iter(has_other.then_some(failed));
+    Box::pin(connect(worker, route, None, tried, Duration::ZERO)).await
+}
+
+/// Tries `first` and then the other backends, following changes of the table. The first attempt to succeed wins.
+async fn connect(
+    worker: &Worker,
+    route: &ActiveRoute,
+    mut first: Option<Selected>,
+    mut tried: Vec<Endpoint>,
+    idle_max: Duration,
+) -> Result<Checkout, Error> {
+    let limits = &worker.shared.limits;
+    let started = Instant::now();
+    let mut deadline = started + limits.connect_timeout;
+    let mut was_expecting = false;
+    let mut was_refused = false;
+    let mut tables = worker.shared.router.subscribe();
+    let mut pending = Vec::new();
+    let mut attempts = FuturesUnordered::new();
+    loop {
+        let now = Instant::now();
+        let route = tables.borrow_and_update().refresh(route).ok_or(Error::Unavailable)?;
+        let is_expecting = route.config.expects_backends;
+        // A backend that was waited for gets the whole timeout to begin listening.
+        if std::mem::replace(&mut was_expecting, is_expecting) || is_expecting {
+            deadline = (now + limits.connect_timeout).min(started + limits.queue_timeout);
+        }
+        let is_empty = route.upstreams.is_empty();
+        if is_empty && (!is_expecting || deadline <= now) {
+            return Err(Error::Unavailable);
+        }
+        if deadline <= now {
+            return Err(if was_refused { Error::ConnectionRefused } else { Error::ConnectionTimeout });
+        }
+        let chosen = first.take().or_else(|| balancer::choose(&route.upstreams, &tried, &mut *worker.rng.lock(), now));
+        let newest = chosen.as_deref().map(Arc::clone);
+        let wake = match chosen {
+            Some(backend) => {
+                tried.push(backend.endpoint);
+                pending.push(backend.endpoint);
+                attempts.push(attempt(worker, backend, idle_max));
+                now + HEDGE_DELAY
+            }
+            None if is_empty => deadline,
+            None => now + RETRY_DELAY,
+        };
+        tokio::select! {
+            biased;
+            Some((backend, result)) = attempts.next() => match result {
+                Ok(connection) => return Ok(Checkout { backend, connection }),
+                Err(error) => {
+                    debug!(task = %backend.name, %error, "failed to connect to a backend");
+                    backend.record_failure(Instant::now());
+                    was_refused |= error.kind() != io::ErrorKind::TimedOut;
+                    pending.retain(|endpoint| *endpoint != backend.endpoint);
+                }
+            },
+            () = sleep_until(wake.min(deadline)) => match newest {
+                Some(slow) => slow.record_failure(Instant::now()),
+                None => tried.clone_from(&pending),
+            },
+            _ = tables.changed(), if is_empty => {}
+        }
+    }
+}
+
+async fn attempt(worker: &Worker, backend: Selected, idle_max: Duration) -> (Selected, io::Result<Connection>) {
+    let connect = async {
+        if let Some(pooled) = backend.pools[worker.index].take(idle_max, Instant::now()) {
+            return Ok(pooled);
+        }
+        let stream = worker.shared.connector.connect(backend.endpoint).await?;
+        backend.record_success(Instant::now());
+        Connection::handshake(stream, backend.protocol).await
+    };
+    let result = connect.await;
+    (backend, result)
+}

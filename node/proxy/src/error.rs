@@ -1,0 +1,62 @@
+//! The errors with which the proxy answers a request itself.
+//!
+//! Strangers read these texts, so they are constants that name no service, task, node or address.
+
+use hyper::StatusCode;
+
+/// Why a request got no response from a backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("{0}")]
+    BadRequest(&'static str),
+    #[error("no site is served under this name and path")]
+    NoRoute,
+    #[error("the body of the request did not arrive in time")]
+    RequestTimeout,
+    #[error("the certificate of this connection is not for this name; open a new connection")]
+    Misdirected,
+    #[error("too many requests from your address are in progress; try again later")]
+    TooManyRequests,
+    #[error("the application does not accept connections")]
+    ConnectionRefused,
+    #[error("the connection to the application ended before it answered")]
+    ConnectionTerminated,
+    #[error("the application did not answer with valid HTTP")]
+    InvalidResponse,
+    #[error("no healthy instance of the application is running")]
+    Unavailable,
+    #[error("the application could not be reached in time")]
+    ConnectionTimeout,
+    #[error("the application did not answer in time")]
+    ResponseTimeout,
+}
+
+impl Error {
+    pub(crate) fn status(self) -> StatusCode {
+        match self {
+            Self::BadRequest(_) => StatusCode::BAD_REQUEST,
+            Self::NoRoute => StatusCode::NOT_FOUND,
+            Self::RequestTimeout => StatusCode::REQUEST_TIMEOUT,
+            Self::Misdirected => StatusCode::MISDIRECTED_REQUEST,
+            Self::TooManyRequests => StatusCode::TOO_MANY_REQUESTS,
+            Self::ConnectionRefused | Self::ConnectionTerminated | Self::InvalidResponse => StatusCode::BAD_GATEWAY,
+            Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            Self::ConnectionTimeout | Self::ResponseTimeout => StatusCode::GATEWAY_TIMEOUT,
+        }
+    }
+
+    /// Returns the proxy error type (RFC 9209, 2.3), for `Proxy-Status`, metrics and the access log.
+    pub(crate) fn kind(self) -> &'static str {
+        match self {
+            Self::BadRequest(_) | Self::RequestTimeout => "http_request_error",
+            Self::NoRoute | Self::Misdirected => "destination_not_found",
+            Self::TooManyRequests => "http_request_denied",
+            Self::ConnectionRefused => "connection_refused",
+            Self::ConnectionTerminated => "connection_terminated",
+            Self::InvalidResponse => "http_protocol_error",
+            Self::Unavailable => "destination_unavailable",
+            Self::ConnectionTimeout => "connection_timeout",
+            Self::ResponseTimeout => "http_response_timeout",
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! The bookkeeping of one request from its head to the end of its response: quota, metrics and the access log.
+
+use std::io;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::http::request::Parts;
+use hyper::{Method, Uri, Version};
+use tokio::time::Instant;
+use tracing::info;
+
+use crate::connect::Checkout;
+use crate::connections::Activity;
+use crate::error::Error;
+use crate::forwarded::Client;
+use crate::quota::Ticket;
+use crate::request_body::poll_complete;
+use crate::router::ActiveRoute;
+use crate::worker::Worker;
+
+/// The status under which a request is counted if its client left before the response, as in nginx.
+const CLIENT_CLOSED_REQUEST: u16 = 499;
+
+/// What the requests of one client connection share.
+pub(crate) struct Session {
+    pub(crate) worker: Arc<Worker>,
+    pub(crate) activity: Arc<Activity>,
+    /// The other end of the connection, or the source in its PROXY header.
+    pub(crate) peer: Client,
+    /// Whether `peer` was a trusted proxy when it connected.
+    pub(crate) is_trusted: bool,
+    /// The name in the TLS handshake; `None` without TLS.
+    pub(crate) server_name: Option<String>,
+}
+
+/// A request in flight. It ends when this is dropped.
+pub(crate) struct Exchange {
+    pub(crate) session: Arc<Session>,
+    pub(crate) started: Instant,
+    pub(crate) checkout: Option<Checkout>,
+    /// Bytes of the response's body so far.
+    pub(crate) sent_bytes: u64,
+    version: Version,
+    route: Option<Arc<ActiveRoute>>,
+    ticket: Option<Ticket>,
+    status: Option<u16>,
+    is_complete: bool,
+    log: Option<Box<LogEntry>>,
+}
+
+struct LogEntry {
+    client: IpAddr,
+    method: Method,
+    host: String,
+    uri: Uri,
+    error: Option<Error>,
+}
+
+impl Exchange {
+    pub(crate) fn begin(session: Arc<Session>, version: Version) -> Self {
+        let started = Instant::now();
+        session.activity.begin_request(started);
+        Self {
+            session,
+            started,
+            checkout: None,
+            sent_bytes: 0,
+            version,
+            route: None,
+            ticket: None,
+            status: None,
+            is_complete: false,
+            log: None,
+        }
+    }
+
+    /// Attributes the request to a route, and counts it towards its client's share.
+    pub(crate) fn admit(
+        &mut self,
+        route: &Arc<ActiveRoute>,
+        client: IpAddr,
+        host: &str,
+        head: &Parts,
+    ) -> Result<(), Error> {
+        self.route = Some(route.clone());
+        self.log = route.config.access_log.then(|| {
+            let method = head.method.clone();
+            Box::new(LogEntry { client, method, host: host.to_owned(), uri: head.uri.clone(), error: None })
+        });
+        self.ticket = Some(self.session.worker.shared.requests.acquire(client).ok_or(Error::TooManyRequests)?);
+        Ok(())
+    }
+
+    /// Records the head of the response.
+    pub(crate) fn record(&mut self, status: u16, error: Option<Error>) {
+        self.status = Some(status);
+        let metrics = self.route.as_ref().map_or(&self.session.worker.shared.unrouted, |route| &route.metrics);
+        metrics.record(status, error, self.started.elapsed());
+        if let Some(log) = &mut self.log {
+            log.error = error;
+        }
+    }
+
+    /// Closes the connection of a client that resets too many requests. Each costs a connection to a backend, and
+    /// does not count towards the limit on streams (CVE-2023-44487).
+    fn limit_resets(&self, now: Instant) {
+        let Session { worker, peer, activity, is_trusted, .. } = &*self.session;
+        let is_limited = self.version == Version::HTTP_2 && !is_trusted;
+        if is_limited && worker.shared.resets.reserve(peer.address, Duration::ZERO, now).is_none() {
+            activity.abort.notify_one();
+        }
+    }
+
+    /// Writes the line of the access log. The query is left out, as it often holds tokens.
+    fn write_log(&self, entry: &LogEntry, now: Instant) {
+        info!(
+            target: "shoal_proxy::access",
+            client = %entry.client,
+            method = %entry.method,
+            host = %entry.host,
+            path = entry.uri.path(),
+            version = ?self.version,
+            status = self.status,
+            bytes = self.sent_bytes,
+            duration_ms = (now - self.started).as_micros() as f64 / 1e3,
+            task = self.checkout.as_ref().map(|checkout| &*checkout.backend.name),
+            error = entry.error.map(Error::kind),
+            "request"
+        );
+    }
+}
+
+impl Drop for Exchange {
+    fn drop(&mut self) {
+        let now = Instant::now();
+        if self.status.is_none() {
+            self.record(CLIENT_CLOSED_REQUEST, None);
+            self.limit_resets(now);
+        }
+        if let Some(entry) = &self.log {
+            self.write_log(entry, now);
+        }
+        let Session { worker, activity, .. } = &*self.session;
+        if let Some(checkout) = self.checkout.take().filter(|_| self.is_complete) {
+            checkout.release(worker, now);
+        }
+        if let Some(ticket) = self.ticket.take() {
+            worker.shared.requests.release(ticket);
+        }
+        activity.end_request(now);
+    }
+}
+
+/// The content of a response.
+#[derive(Default)]
+pub(crate) enum Content {
+    #[default]
+    Empty,
+    Text(Bytes),
+    /// The body from a backend that speaks this version.
+    Backend(Incoming, Version),
+}
+
+/// The body of a response. It passes each frame on as it arrives, and keeps its exchange alive.
+#[derive(Default)]
+pub(crate) struct ResponseBody {
+    content: Content,
+    exchange: Option<Box<Exchange>>,
+}
+
+impl ResponseBody {
+    pub(crate) fn new(content: Content, mut exchange: Box<Exchange>) -> Self {
+        exchange.is_complete = content.has_ended();
+        Self { content, exchange: Some(exchange) }
+    }
+}
+
+impl Content {
+    fn has_ended(&self) -> bool {
+        match self {
+            Self::Empty => true,
+            Self::Text(text) => text.is_empty(),
+            Self::Backend(body, _) => body.is_end_stream(),
+        }
+    }
+}
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let Self { content, exchange } = self.get_mut();
+        let frame = match content {
+            Content::Empty => None,
+            Content::Text(text) => (!text.is_empty()).then(|| Frame::data(std::mem::take(text))),
+            Content::Backend(body, version) => ready!(poll_complete(body, *version, cx)?),
+        };
+        if let Some(exchange) = exchange {
+            let data = frame.as_ref().and_then(Frame::data_ref);
+            exchange.sent_bytes += data.map_or(0, |data| data.len() as u64);
+            exchange.is_complete = data.is_none() || content.has_ended();
+            if !exchange.is_complete {
+                exchange.session.activity.touch(Instant::now());
+            }
+        }
+        Poll::Ready(frame.map(Ok))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.content.has_ended()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.content {
+            Content::Empty => SizeHint::with_exact(0),
+            Content::Text(text) => SizeHint::with_exact(text.len() as u64),
+            Content::Backend(body, _) => body.size_hint(),
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Handles one request: answers health checks, challenges, redirects and errors itself, and forwards the rest.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use hyper::body::{Body, Incoming};
+use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HOST, HeaderValue, LOCATION, RETRY_AFTER, STRICT_TRANSPORT_SECURITY};
+use hyper::service::Service;
+use hyper::upgrade::OnUpgrade;
+use hyper::{Method, Request, Response, StatusCode, Uri};
+use parking_lot::Mutex;
+
+use crate::error::Error;
+use crate::exchange::{Content, Exchange, ResponseBody, Session};
+use crate::forward::forward;
+use crate::request_body::RequestBody;
+use crate::router::ActiveRoute;
+use crate::table::Scheme;
+use crate::upgrade::Upgrade;
+use crate::{headers, target};
+
+/// The path that answers 200 for any host, for the health checks of a balancer in front.
+pub const HEALTH_PATH: &str = "/.well-known/shoal/health";
+
+/// Handles the requests of one connection.
+#[derive(Clone)]
+pub(crate) struct Handler {
+    pub(crate) session: Arc<Session>,
+    /// An upgrade is left here for the connection's task, so that its limits and timeouts still apply.
+    pub(crate) upgrade: Arc<Mutex<Option<Upgrade>>>,
+}
+
+enum Decision {
+    Respond(Response<Content>),
+    Forward(Request<RequestBody>, Forwarding),
+}
+
+struct Forwarding {
+    route: Arc<ActiveRoute>,
+    scheme: Scheme,
+    /// The client's side of the upgrade that the request asks for.
+    upgrade: Option<OnUpgrade>,
+}
+
+impl Service<Request<Incoming>> for Handler {
+    type Response = Response<ResponseBody>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn call(&self, request: Request<Incoming>) -> Self::Future {
+        let mut exchange = Box::new(Exchange::begin(self.session.clone(), request.version()));
+        let is_head = request.method() == Method::HEAD;
+        let (request, forwarding) = match decide(&self.session, &mut exchange, request) {
+            Ok(Decision::Forward(request, forwarding)) => (request, forwarding),
+            Ok(Decision::Respond(response)) => {
+                return Box::pin(async move { Ok(finish(exchange, Ok(response), is_head)) });
+            }
+            Err(error) => return Box::pin(async move { Ok(finish(exchange, Err(error), is_head)) }),
+        };
+        let slot = self.upgrade.clone();
+        Box::pin(async move {
+            let forwarded = forward(&exchange.session.worker, &forwarding.route, request, exchange.started).await;
+            let result = forwarded.and_then(|(response, checkout)| {
+                let response = forwarding.prepare_response(response)?;
+                exchange.checkout = Some(checkout);
+                Ok(response)
+            });
+            Ok(match (result, forwarding.upgrade) {
+                (Ok(mut response), Some(client)) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
+                    exchange.record(response.status().as_u16(), None);
+                    *slot.lock() = Some(Upgrade { client, backend: hyper::upgrade::on(&mut response), exchange });
+                    response.map(|_| ResponseBody::default())
+                }
+                (result, _) => finish(exchange, result, is_head),
+            })
+        })
+    }
+}
+
+fn decide(session: &Session, exchange: &mut Exchange, request: Request<Incoming>) -> Result<Decision, Error> {
+    let (mut head, body) = request.into_parts();
+    let path = head.uri.path();
+    if path == HEALTH_PATH {
+        return Ok(Decision::Respond(text(StatusCode::OK, "ok\n".to_owned())));
+    }
+    let authority = target::authority(&head)?;
+    let host = target::host(&authority)?;
+    let router = session.worker.shared.router.borrow();
+    if session.server_name.as_ref().is_some_and(|server_name| !router.covers(server_name, &host)) {
+        return Err(Error::Misdirected);
+    }
+    if let Some(token) = target::challenge_token(path)
+        && let Some(thumbprint) = router.challenges.get(&*host)
+    {
+        return Ok(Decision::Respond(text(StatusCode::OK, format!("{token}.{thumbprint}"))));
+    }
+    let route = router.route(&host, path).ok_or(Error::NoRoute)?;
+    let client = session.peer.resolve(&head.headers, &router.trusted_proxies);
+    exchange.admit(route, client.address, &host, &head)?;
+    if route.config.https && client.scheme == Scheme::Http {
+        return redirect(&host, router.https_port, &head.uri).map(Decision::Respond);
+    }
+    if !route.config.path.is_empty() && target::has_parent_segment(path) {
+        return Err(Error::BadRequest("the path must not contain a '..' segment"));
+    }
+    let body = RequestBody::new(body, head.version, &session.activity, exchange.started);
+    let is_upgrade = headers::prepare_request(&mut head, body.size_hint().exact())?;
+    let upgrade = head.extensions.remove().filter(|_| is_upgrade);
+    let forwarding = Forwarding { route: route.clone(), scheme: client.scheme, upgrade };
+    // These come last, so that a client cannot have them removed by naming them in `Connection`.
+    client.set_headers(&mut head.headers, &authority);
+    head.headers.insert(HOST, authority);
+    Ok(Decision::Forward(Request::from_parts(head, body), forwarding))
+}
+
+impl Forwarding {
+    fn prepare_response(&self, response: Response<Incoming>) -> Result<Response<Content>, Error> {
+        let (mut head, body) = response.into_parts();
+        if head.status == StatusCode::SWITCHING_PROTOCOLS && self.upgrade.is_none() {
+            return Err(Error::InvalidResponse);
+        }
+        let content = Content::Backend(body, head.version);
+        headers::prepare_response(&mut head)?;
+        if let (Some(hsts), Scheme::Https) = (&self.route.hsts, self.scheme) {
+            head.headers.entry(STRICT_TRANSPORT_SECURITY).or_insert_with(|| hsts.clone());
+        }
+        Ok(Response::from_parts(head, content))
+    }
+}
+
+fn finish(
+    mut exchange: Box<Exchange>,
+    result: Result<Response<Content>, Error>,
+    is_head: bool,
+) -> Response<ResponseBody> {
+    let error = result.as_ref().err().copied();
+    let response = result.unwrap_or_else(error_response);
+    exchange.record(response.status().as_u16(), error);
+    // With HTTP/2, hyper would send the body of a response to HEAD.
+    response.map(|content| ResponseBody::new(if is_head { Content::Empty } else { content }, exchange))
+}
+
+fn redirect(host: &str, port: Option<u16>, uri: &Uri) -> Result<Response<Content>, Error> {
+    let port = port.filter(|port| *port != 443).map(|port| format!(":{port}")).unwrap_or_default();
+    let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    Response::builder()
+        .status(StatusCode::PERMANENT_REDIRECT)
+        .header(LOCATION, format!("https://{host}{port}{}{query}", uri.path()))
+        .body(Content::Empty)
+        .map_err(|_| Error::BadRequest("the path contains control characters"))
+}
+
+fn error_response(error: Error) -> Response<Content> {
+    let mut response = text(error.status(), format!("{}: {error}\n", error.status()));
+    let proxy_status = format!("shoal; error={}", error.kind()).try_into().expect("error types are ASCII");
+    response.headers_mut().insert("proxy-status", proxy_status);
+    if matches!(error, Error::TooManyRequests | Error::Unavailable) {
+        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("5"));
+    }
+    response
+}
+
+fn text(status: StatusCode, text: String) -> Response<Content> {
+    let mut response = Response::new(Content::Text(text.into()));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}

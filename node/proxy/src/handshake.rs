@@ -1,0 +1,116 @@
+//! The beginning of a client connection: the PROXY header, TLS, and the choice between HTTP/1.1 and HTTP/2.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::{Buf, BytesMut};
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::connections::Registration;
+use crate::exchange::Session;
+use crate::forwarded::Client;
+use crate::proxy_protocol::{self, Parsed};
+use crate::stream::{Stream, rewind};
+use crate::table::Scheme;
+use crate::tls::ALPN_H2;
+use crate::worker::{Shared, Worker};
+
+/// The beginning of HTTP/2's connection preface, by which a client without TLS is recognized.
+const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
+
+/// A connection that was accepted, and is not registered with a runtime yet.
+pub(crate) struct Accepted {
+    pub(crate) socket: std::net::TcpStream,
+    pub(crate) peer: IpAddr,
+    pub(crate) scheme: Scheme,
+}
+
+/// A connection that is ready for its first request.
+pub(crate) struct Established {
+    pub(crate) stream: Box<dyn Stream>,
+    pub(crate) is_http2: bool,
+    pub(crate) session: Arc<Session>,
+}
+
+pub(crate) async fn handshake(
+    worker: Arc<Worker>,
+    Accepted { socket, mut peer, scheme }: Accepted,
+    registration: &mut Registration,
+) -> io::Result<Established> {
+    let shared = &worker.shared;
+    let activity = registration.activity.clone();
+    let mut socket = TcpStream::from_std(socket)?;
+    let mut unread = BytesMut::new();
+    let takes_header = shared.router.borrow().proxy_protocol;
+    if takes_header && shared.trusts(peer) {
+        let deadline = activity.deadline(&shared.limits, false);
+        if let Some(source) = timeout_at(deadline, read_proxy_header(&mut socket, &mut unread)).await?? {
+            peer = source.to_canonical();
+            registration.transfer(peer);
+        }
+    }
+    let is_trusted = shared.trusts(peer);
+    let deadline = activity.deadline(&shared.limits, is_trusted);
+    let (stream, is_http2, server_name): (Box<dyn Stream>, _, _) = match scheme {
+        Scheme::Http => {
+            while H2_PREFACE.starts_with(&unread) {
+                timeout_at(deadline, read_more(&mut socket, &mut unread)).await??;
+            }
+            let is_http2 = unread.starts_with(H2_PREFACE);
+            (Box::new(rewind(socket, unread.freeze())), is_http2, None)
+        }
+        Scheme::Https => {
+            if !is_trusted {
+                throttle(shared, peer).await?;
+            }
+            let accepted = timeout_at(deadline, shared.tls.accept(rewind(socket, unread.freeze()))).await;
+            let stream = accepted.map_err(io::Error::from).flatten().inspect_err(|_| {
+                shared.metrics.handshakes_failed.inc();
+            })?;
+            shared.metrics.handshakes.inc();
+            let (_, tls) = stream.get_ref();
+            let is_http2 = tls.alpn_protocol() == Some(ALPN_H2);
+            let server_name = tls.server_name().unwrap_or_default().trim_end_matches('.').to_owned();
+            (Box::new(stream), is_http2, Some(server_name))
+        }
+    };
+    let session = Session { worker, activity, peer: Client::new(peer, scheme), is_trusted, server_name };
+    Ok(Established { stream, is_http2, session: Arc::new(session) })
+}
+
+/// Waits for a client's turn to make a TLS handshake. Fails if too little time would be left for it.
+async fn throttle(shared: &Shared, client: IpAddr) -> io::Result<()> {
+    let Some(wait) = shared.handshakes.reserve(client, shared.limits.header_timeout / 2, Instant::now()) else {
+        shared.metrics.connections_dropped.inc();
+        return Err(io::Error::other("the client makes too many TLS handshakes"));
+    };
+    if !wait.is_zero() {
+        sleep(wait).await;
+    }
+    Ok(())
+}
+
+/// Returns the source in the PROXY header, if there is one. What follows the header is left in `unread`.
+async fn read_proxy_header(socket: &mut TcpStream, unread: &mut BytesMut) -> io::Result<Option<IpAddr>> {
+    loop {
+        match proxy_protocol::parse(unread) {
+            Parsed::Incomplete => read_more(socket, unread).await?,
+            Parsed::Absent => return Ok(None),
+            Parsed::Malformed => return Err(io::Error::new(io::ErrorKind::InvalidData, "malformed PROXY header")),
+            Parsed::Header { length, source } => {
+                unread.advance(length);
+                return Ok(source);
+            }
+        }
+    }
+}
+
+async fn read_more(socket: &mut TcpStream, unread: &mut BytesMut) -> io::Result<()> {
+    match socket.read_buf(unread).await? {
+        0 => Err(io::ErrorKind::UnexpectedEof.into()),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,126 @@
+//! The proxy's metrics. Labels come from the table and never from a request, so clients cannot add series.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
+use prometheus_client::metrics::gauge::Gauge;
+
+use crate::error::Error;
+
+/// Upper bounds of the latency histogram, in seconds.
+const LATENCY_BOUNDS: [f64; 13] =
+    [0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0, f64::INFINITY];
+
+type Labels = [(&'static str, String); 2];
+
+/// The counters of a proxy.
+#[derive(Debug, Default)]
+pub struct Metrics {
+    routes: Mutex<BTreeMap<Labels, Weak<RouteMetrics>>>,
+    pub(crate) connections: Gauge,
+    pub(crate) connections_dropped: Counter,
+    pub(crate) handshakes: Counter,
+    pub(crate) handshakes_failed: Counter,
+    pub(crate) retries: Counter,
+}
+
+/// The counters of one route. They are exported from its first request until they are dropped.
+#[derive(Debug, Default)]
+pub(crate) struct RouteMetrics(Mutex<Counts>);
+
+#[derive(Debug, Clone, Default)]
+struct Counts {
+    statuses: BTreeMap<u16, u64>,
+    errors: BTreeMap<&'static str, u64>,
+    latencies: [u64; LATENCY_BOUNDS.len()],
+    latency_sum: Duration,
+}
+
+impl Metrics {
+    /// Returns the counters of a route, which are the same as long as somebody holds them.
+    pub(crate) fn route(&self, route: &str, service: &str) -> Arc<RouteMetrics> {
+        // The encoder does not escape the values of labels.
+        let escape = |text: &str| text.replace(['"', '\\', '\n'], "_");
+        let mut routes = self.routes.lock();
+        let entry = routes.entry([("route", escape(route)), ("service", escape(service))]).or_default();
+        let metrics = entry.upgrade().unwrap_or_default();
+        *entry = Arc::downgrade(&metrics);
+        metrics
+    }
+
+    /// Forgets the routes whose counters were dropped.
+    pub(crate) fn prune(&self) {
+        self.routes.lock().retain(|_, metrics| metrics.strong_count() > 0);
+    }
+
+    fn used_routes(&self) -> Vec<(Labels, Counts)> {
+        let routes = self.routes.lock();
+        let all = routes.iter().filter_map(|(labels, route)| Some((labels.clone(), route.upgrade()?.0.lock().clone())));
+        all.filter(|(_, counts)| !counts.statuses.is_empty()).collect()
+    }
+}
+
+impl RouteMetrics {
+    pub(crate) fn record(&self, status: u16, error: Option<Error>, latency: Duration) {
+        let seconds = latency.as_secs_f64();
+        let mut counts = self.0.lock();
+        *counts.statuses.entry(status).or_default() += 1;
+        if let Some(error) = error {
+            *counts.errors.entry(error.kind()).or_default() += 1;
+        }
+        counts.latencies[LATENCY_BOUNDS.partition_point(|bound| *bound < seconds)] += 1;
+        counts.latency_sum += latency;
+    }
+}
+
+impl Collector for Metrics {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
+        let routes = self.used_routes();
+        let requests = ("shoal_http_requests", "HTTP requests, by route and status code", "code");
+        encode_counters(&mut encoder, requests, &routes, |counts| &counts.statuses)?;
+        let errors = ("shoal_http_errors", "Errors that the proxy answered itself, by route and cause", "error");
+        encode_counters(&mut encoder, errors, &routes, |counts| &counts.errors)?;
+        let help = "Time from the head of a request to the head of its response, by route";
+        let mut family = encoder.encode_descriptor("shoal_http_response_seconds", help, None, MetricType::Histogram)?;
+        for (labels, counts) in &routes {
+            let buckets: Vec<_> = LATENCY_BOUNDS.into_iter().zip(counts.latencies).collect();
+            let sum = counts.latency_sum.as_secs_f64();
+            let count = counts.latencies.iter().sum();
+            family.encode_family(labels)?.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;
+        }
+        let totals: [(_, _, &dyn EncodeMetric); 5] = [
+            ("shoal_http_connections", "Open client connections of the proxy", &self.connections),
+            ("shoal_http_connections_dropped", "Client connections closed at a limit", &self.connections_dropped),
+            ("shoal_http_tls_handshakes", "TLS handshakes that succeeded", &self.handshakes),
+            ("shoal_http_tls_handshakes_failed", "TLS handshakes that failed", &self.handshakes_failed),
+            ("shoal_http_retries", "Requests sent again after a connection to a task failed", &self.retries),
+        ];
+        for (name, help, metric) in totals {
+            metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)?;
+        }
+        Ok(())
+    }
+}
+
+fn encode_counters<K: ToString>(
+    encoder: &mut DescriptorEncoder,
+    (name, help, label): (&str, &str, &'static str),
+    routes: &[(Labels, Counts)],
+    counters: impl Fn(&Counts) -> &BTreeMap<K, u64>,
+) -> fmt::Result {
+    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+    for ([route, service], counts) in routes {
+        for (key, count) in counters(counts) {
+            let labels = [route.clone(), service.clone(), (label, key.to_string())];
+            ConstCounter::new(*count).encode(family.encode_family(&labels)?)?;
+        }
+    }
+    Ok(())
+}

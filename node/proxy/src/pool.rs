@@ -1,0 +1,142 @@
+//! Connections to a backend, and the pool that keeps them between requests.
+//!
+//! A connection carries one request at a time, with HTTP/2 too. So a client that reads slowly cannot use up a
+//! flow-control window that others share, and a backend's limit on streams queues nothing.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::Either;
+use hyper::body::Incoming;
+use hyper::client::conn::{TrySendError, http1, http2};
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::config::{BUFFER_BYTES_MAX, HEAD_BYTES_MAX, WINDOW_BYTES};
+use crate::request_body::RequestBody;
+use crate::stream::Stream;
+use crate::table::Protocol;
+
+/// Idle time after which a connection is not used again. Node.js and Apache close theirs after five seconds.
+pub(crate) const IDLE_MAX: Duration = Duration::from_secs(3);
+
+/// Interval at which such connections are closed.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum number of idle connections in one pool. Further ones are closed.
+const IDLE_CONNECTIONS_MAX: usize = 512;
+
+/// The head of a response, or an error that holds the request if no byte of it was sent.
+pub(crate) type Sent = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>;
+
+/// A connection to a backend, which is closed on drop.
+pub(crate) struct Connection {
+    sender: Sender,
+    _driver: AbortOnDropHandle<()>,
+}
+
+enum Sender {
+    Http1(http1::SendRequest<RequestBody>),
+    Http2(http2::SendRequest<RequestBody>),
+}
+
+impl Connection {
+    /// Starts to speak `protocol` on a stream. Later errors of the connection are reported to its request.
+    pub(crate) async fn handshake(stream: Box<dyn Stream>, protocol: Protocol) -> io::Result<Self> {
+        let io = TokioIo::new(stream);
+        let (sender, driver) = match protocol {
+            Protocol::Http1 => {
+                let mut builder = http1::Builder::new();
+                builder.max_buf_size(BUFFER_BYTES_MAX).max_header_size(HEAD_BYTES_MAX as usize);
+                let (sender, driver) = builder.handshake(io).await.map_err(io::Error::other)?;
+                (Sender::Http1(sender), tokio::spawn(driver.with_upgrades().map(drop)))
+            }
+            Protocol::H2c => {
+                let mut builder = http2::Builder::new(TokioExecutor::new());
+                builder.max_send_buf_size(BUFFER_BYTES_MAX).max_header_list_size(HEAD_BYTES_MAX);
+                builder.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(2 * WINDOW_BYTES);
+                let (sender, driver) = builder.handshake(io).await.map_err(io::Error::other)?;
+                (Sender::Http2(sender), tokio::spawn(driver.map(drop)))
+            }
+        };
+        Ok(Self { sender, _driver: AbortOnDropHandle::new(driver) })
+    }
+
+    pub(crate) fn send(&mut self, request: Request<RequestBody>) -> impl Future<Output = Sent> {
+        match &mut self.sender {
+            Sender::Http1(sender) => Either::Left(sender.try_send_request(request)),
+            Sender::Http2(sender) => Either::Right(sender.try_send_request(request)),
+        }
+    }
+
+    fn is_ready(&self) -> bool {
+        match &self.sender {
+            Sender::Http1(sender) => sender.is_ready(),
+            Sender::Http2(sender) => sender.is_ready(),
+        }
+    }
+}
+
+/// The idle connections of one worker to one backend.
+#[derive(Default)]
+pub(crate) struct Pool(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// Each with the time of its last use, oldest first.
+    idle: VecDeque<(Connection, Instant)>,
+    has_sweeper: bool,
+    is_closed: bool,
+}
+
+impl Pool {
+    /// Takes the connection that was used last, if it has been idle for less than `idle_max`.
+    pub(crate) fn take(&self, idle_max: Duration, now: Instant) -> Option<Connection> {
+        let mut state = self.0.lock();
+        while now - state.idle.back()?.1 < idle_max {
+            let (connection, _) = state.idle.pop_back()?;
+            if connection.is_ready() {
+                return Some(connection);
+            }
+        }
+        None
+    }
+
+    /// Keeps a connection whose response is complete, or closes it.
+    pub(crate) fn put(self: &Arc<Self>, connection: Connection, now: Instant) {
+        let mut state = self.0.lock();
+        if state.is_closed || state.idle.len() >= IDLE_CONNECTIONS_MAX {
+            return;
+        }
+        state.idle.push_back((connection, now));
+        if !std::mem::replace(&mut state.has_sweeper, true) {
+            tokio::spawn(self.clone().sweep());
+        }
+    }
+
+    /// Closes idle connections now, and the others after their responses. A task is not stopped while it has any.
+    pub(crate) fn close(&self) {
+        let mut state = self.0.lock();
+        state.is_closed = true;
+        state.idle.clear();
+    }
+
+    async fn sweep(self: Arc<Self>) {
+        loop {
+            sleep(SWEEP_INTERVAL).await;
+            let now = Instant::now();
+            let mut state = self.0.lock();
+            state.idle.retain(|(_, since)| now - *since < IDLE_MAX);
+            if state.idle.is_empty() {
+                state.has_sweeper = false;
+                return;
+            }
+        }
+    }
+}

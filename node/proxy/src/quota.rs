@@ -1,0 +1,143 @@
+//! Each client's share of requests, handshakes and resets.
+//!
+//! Clients are hashed with a secret key into a fixed number of buckets, as in stochastic fair queueing. So the memory
+//! does not grow with the number of addresses, a request takes no lock, and nobody can choose whose bucket to share.
+
+use std::hash::{BuildHasher, RandomState};
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+const BUCKETS: usize = 4096;
+
+/// A client may have one request in flight for this many that are still free. Shares thus shrink as the proxy fills
+/// up, and some room is left for a newcomer.
+const FREE_PER_REQUEST: usize = 8;
+
+/// A client may use at once what its rate allows in this time.
+const BURST: Duration = Duration::from_secs(4);
+
+/// Returns the address that identifies a client. For IPv6 this is the /64 network, in which it can choose any address.
+pub(crate) fn client_key(address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V4(_) => address,
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+    }
+}
+
+/// Limits the requests in flight.
+pub(crate) struct RequestQuota {
+    max: usize,
+    total: AtomicUsize,
+    clients: Buckets<AtomicUsize>,
+}
+
+/// A request that is counted until it is passed to [`RequestQuota::release`].
+pub(crate) struct Ticket(usize);
+
+impl RequestQuota {
+    pub(crate) fn new(max: usize) -> Self {
+        Self { max, total: AtomicUsize::new(0), clients: Buckets::new() }
+    }
+
+    /// Counts a request; `None` if the client has its share already.
+    pub(crate) fn acquire(&self, client: IpAddr) -> Option<Ticket> {
+        let ticket = Ticket(self.clients.index(client));
+        let own = self.clients.values[ticket.0].fetch_add(1, Relaxed);
+        let free = self.max.saturating_sub(self.total.fetch_add(1, Relaxed));
+        if own * FREE_PER_REQUEST < free {
+            return Some(ticket);
+        }
+        self.release(ticket);
+        None
+    }
+
+    pub(crate) fn release(&self, ticket: Ticket) {
+        self.clients.values[ticket.0].fetch_sub(1, Relaxed);
+        self.total.fetch_sub(1, Relaxed);
+    }
+}
+
+/// Limits the rate of an event for each client, by the generic cell rate algorithm.
+pub(crate) struct RateLimiter {
+    interval: Duration,
+    started: Instant,
+    /// The time at which each client has its whole burst again, in nanoseconds since `started`.
+    full_at: Buckets<AtomicU64>,
+}
+
+impl RateLimiter {
+    pub(crate) fn new(per_second: u32, now: Instant) -> Self {
+        Self { interval: Duration::from_secs(1) / per_second.max(1), started: now, full_at: Buckets::new() }
+    }
+
+    /// Reserves an event and returns how long it has to wait. Reserves nothing if that is longer than `wait_max`.
+    pub(crate) fn reserve(&self, client: IpAddr, wait_max: Duration, now: Instant) -> Option<Duration> {
+        let now = now - self.started;
+        let mut wait = Duration::ZERO;
+        let reserved = self.full_at.values[self.full_at.index(client)].fetch_update(Relaxed, Relaxed, |full_at| {
+            let full_at = Duration::from_nanos(full_at).max(now) + self.interval;
+            wait = full_at.saturating_sub(now + BURST);
+            u64::try_from(full_at.as_nanos()).ok().filter(|_| wait <= wait_max)
+        });
+        reserved.ok().map(|_| wait)
+    }
+}
+
+struct Buckets<T> {
+    key: RandomState,
+    values: Box<[T]>,
+}
+
+impl<T: Default> Buckets<T> {
+    fn new() -> Self {
+        Self { key: RandomState::new(), values: (0..BUCKETS).map(|_| T::default()).collect() }
+    }
+
+    fn index(&self, client: IpAddr) -> usize {
+        self.key.hash_one(client_key(client)) as usize % BUCKETS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn client(number: u8) -> IpAddr {
+        [192, 0, 2, number].into()
+    }
+
+    #[test]
+    fn twenty_greedy_clients_leave_room_for_another() {
+        let quota = RequestQuota::new(16_384);
+        let take_all = |number| std::iter::from_fn(|| quota.acquire(client(number))).collect::<Vec<_>>();
+        let taken: Vec<_> = (0..20).map(take_all).collect();
+        assert_eq!(taken[0].len(), 1821);
+        // One newcomer may share a bucket with a greedy client.
+        let newcomer = (20..30).map(take_all).find(|tickets| !tickets.is_empty()).unwrap();
+        assert!(newcomer.len() > 100);
+        taken.into_iter().flatten().chain(newcomer).for_each(|ticket| quota.release(ticket));
+        assert_eq!(take_all(0).len(), 1821);
+    }
+
+    #[test]
+    fn events_beyond_the_burst_wait_or_are_refused() {
+        let now = Instant::now();
+        let limiter = RateLimiter::new(10, now);
+        let at_once = |number, now| std::iter::from_fn(|| limiter.reserve(client(number), Duration::ZERO, now)).count();
+        assert_eq!(at_once(1, now), 40);
+        assert_eq!(limiter.reserve(client(1), BURST, now), Some(Duration::from_millis(100)));
+        assert_eq!(at_once(1, now + Duration::from_secs(1)), 9);
+        assert!((2..9).any(|other| at_once(other, now) == 40));
+    }
+
+    #[test]
+    fn an_ipv6_network_is_one_client() {
+        let key = |text: &str| client_key(text.parse().unwrap());
+        assert_eq!(key("2001:db8::1"), key("2001:db8::ffff:2"));
+        assert_ne!(key("2001:db8::1"), key("2001:db8:0:1::1"));
+    }
+}

@@ -1,0 +1,89 @@
+//! The body of a request on its way to a backend. It records its progress, so that timeouts count only silence.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use hyper::Version;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use tokio::time::Instant;
+
+use crate::clock::AtomicInstant;
+use crate::connections::Activity;
+use crate::forwarded;
+
+/// The body of a request; the default is empty.
+#[derive(Default)]
+pub(crate) struct RequestBody(Option<Box<Upload>>);
+
+struct Upload {
+    body: Incoming,
+    version: Version,
+    progress: Arc<Progress>,
+    activity: Arc<Activity>,
+}
+
+/// The progress of an upload.
+pub(crate) struct Progress {
+    pub(crate) last_frame: AtomicInstant,
+    /// True while the backend would take more than the client has sent.
+    pub(crate) awaits_client: AtomicBool,
+}
+
+impl RequestBody {
+    pub(crate) fn new(body: Incoming, version: Version, activity: &Arc<Activity>, now: Instant) -> Self {
+        Self((!body.is_end_stream()).then(|| {
+            let progress = Progress { last_frame: AtomicInstant::new(now), awaits_client: AtomicBool::new(false) };
+            Box::new(Upload { body, version, progress: Arc::new(progress), activity: activity.clone() })
+        }))
+    }
+
+    /// Returns `None` if there is no body.
+    pub(crate) fn progress(&self) -> Option<Arc<Progress>> {
+        self.0.as_ref().map(|upload| upload.progress.clone())
+    }
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let Some(upload) = &mut self.0 else { return Poll::Ready(None) };
+        let polled = poll_complete(&mut upload.body, upload.version, cx);
+        upload.progress.awaits_client.store(polled.is_pending(), Relaxed);
+        let mut frame = ready!(polled?);
+        if let Some(trailers) = frame.as_mut().and_then(Frame::trailers_mut) {
+            forwarded::remove_forged(trailers, false);
+        }
+        let now = Instant::now();
+        upload.progress.last_frame.set(now);
+        upload.activity.touch(now);
+        Poll::Ready(frame.map(Ok))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.as_ref().is_none_or(|upload| upload.body.is_end_stream())
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.0.as_ref().map_or(SizeHint::with_exact(0), |upload| upload.body.size_hint())
+    }
+}
+
+/// Polls a body, and fails if it is cut short. hyper reports an HTTP/2 stream that was reset with `NO_ERROR` as
+/// complete, and the next hop would take half a body for the whole.
+pub(crate) fn poll_complete(
+    body: &mut Incoming,
+    version: Version,
+    cx: &mut Context<'_>,
+) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+    Poll::Ready(match ready!(Pin::new(&mut *body).poll_frame(cx)) {
+        None if version == Version::HTTP_2 && !body.is_end_stream() => Some(Err(io::ErrorKind::UnexpectedEof.into())),
+        frame => frame.map(|frame| frame.map_err(io::Error::other)),
+    })
+}

@@ -1,0 +1,159 @@
+//! A [`Table`] that is indexed for requests. The cost of a lookup does not depend on the number of routes.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use hyper::header::HeaderValue;
+use rustls::sign::CertifiedKey;
+use tokio::time::Instant;
+
+use crate::balancer::Upstream;
+use crate::forwarded::TrustedProxies;
+use crate::metrics::{Metrics, RouteMetrics};
+use crate::table::{Endpoint, Protocol, Route, Table};
+
+/// One version of the table.
+#[derive(Default)]
+pub(crate) struct Router {
+    /// By name. A wildcard stands without its star, as `.example.com`.
+    hosts: HashMap<String, VirtualHost>,
+    upstreams: HashMap<(Endpoint, Protocol), Arc<Upstream>>,
+    pub(crate) challenges: BTreeMap<String, String>,
+    pub(crate) trusted_proxies: TrustedProxies,
+    pub(crate) proxy_protocol: bool,
+    pub(crate) https_port: Option<u16>,
+}
+
+#[derive(Default)]
+struct VirtualHost {
+    certificate: Option<Arc<CertifiedKey>>,
+    /// By path prefix.
+    routes: BTreeMap<String, Arc<ActiveRoute>>,
+    prefix_length_max: usize,
+}
+
+/// A route with the state that its requests need.
+pub(crate) struct ActiveRoute {
+    /// Its path has no final slash, and its backends have been moved to `upstreams`.
+    pub(crate) config: Route,
+    pub(crate) upstreams: Vec<Arc<Upstream>>,
+    pub(crate) hsts: Option<HeaderValue>,
+    pub(crate) metrics: Arc<RouteMetrics>,
+}
+
+impl Router {
+    /// Indexes a table. Backends that `previous` has too keep their state and their connections.
+    pub(crate) fn new(table: Table, previous: &Self, workers: usize, metrics: &Metrics, now: Instant) -> Self {
+        let Table { routes, certificates, challenges, trusted_proxies, proxy_protocol, https_port } = table;
+        let mut hosts: HashMap<String, VirtualHost> = HashMap::new();
+        let mut all = HashMap::new();
+        for mut config in routes {
+            config.path.truncate(config.path.trim_end_matches('/').len());
+            let upstreams = std::mem::take(&mut config.backends).into_iter().map(|backend| {
+                let upstream = all.entry((backend.endpoint, config.protocol)).or_insert_with_key(|key| {
+                    let kept = previous.upstreams.get(key).cloned();
+                    kept.unwrap_or_else(|| Arc::new(Upstream::new(&backend, config.protocol, workers, now)))
+                });
+                upstream.set_suspect(backend.suspect);
+                upstream.clone()
+            });
+            let route = ActiveRoute {
+                upstreams: upstreams.collect(),
+                hsts: config.hsts.and_then(|age| format!("max-age={}", age.as_secs()).try_into().ok()),
+                metrics: metrics.route(&format!("{}{}", config.host, config.path), &config.service),
+                config,
+            };
+            let host = hosts.entry(route.host_key().to_owned()).or_default();
+            host.certificate = certificates.get(&route.config.host).cloned();
+            host.prefix_length_max = host.prefix_length_max.max(route.config.path.len());
+            host.routes.entry(route.config.path.clone()).or_insert_with(|| Arc::new(route));
+        }
+        let trusted_proxies = TrustedProxies(trusted_proxies);
+        Self { hosts, upstreams: all, challenges, trusted_proxies, proxy_protocol, https_port }
+    }
+
+    /// Closes the pools of backends that `next` does not have, and wakes the requests that wait for suspect ones.
+    pub(crate) fn retire(&self, next: &Self) {
+        for (key, upstream) in &self.upstreams {
+            if !next.upstreams.contains_key(key) {
+                upstream.pools.iter().for_each(|pool| pool.close());
+            }
+            if upstream.is_suspect() {
+                upstream.suspected.notify_waiters();
+            }
+        }
+    }
+
+    /// Returns the route of `host` with the longest prefix of `path`.
+    pub(crate) fn route(&self, host: &str, path: &str) -> Option<&Arc<ActiveRoute>> {
+        let host = self.host(host)?;
+        let ends = (0..=path.len().min(host.prefix_length_max)).rev();
+        let mut segment_ends = ends.filter(|end| path.as_bytes().get(*end).is_none_or(|byte| *byte == b'/'));
+        segment_ends.find_map(|end| host.routes.get(&path[..end]))
+    }
+
+    /// Returns this table's version of a route from an earlier one.
+    pub(crate) fn refresh(&self, route: &ActiveRoute) -> Option<Arc<ActiveRoute>> {
+        self.hosts.get(route.host_key())?.routes.get(&route.config.path).cloned()
+    }
+
+    pub(crate) fn certificate(&self, host: &str) -> Option<&Arc<CertifiedKey>> {
+        self.host(host)?.certificate.as_ref()
+    }
+
+    /// Returns whether a TLS connection to `server_name` may carry requests for `host`. The present certificates are
+    /// compared, so a renewal changes nothing for open connections.
+    pub(crate) fn covers(&self, server_name: &str, host: &str) -> bool {
+        let leaf = |name| self.certificate(name)?.cert.first();
+        server_name == host || leaf(host).is_some_and(|own| leaf(server_name) == Some(own))
+    }
+
+    fn host(&self, name: &str) -> Option<&VirtualHost> {
+        self.hosts.get(name).or_else(|| self.hosts.get(&name[name.find('.')?..]))
+    }
+}
+
+impl ActiveRoute {
+    fn host_key(&self) -> &str {
+        self.config.host.trim_start_matches('*')
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn router<'a>(routes: impl IntoIterator<Item = (&'a str, &'a str)>) -> Router {
+        let route = |(host, path): (&str, &str)| Route { host: host.into(), path: path.into(), ..Route::default() };
+        let table = Table { routes: routes.into_iter().map(route).collect(), ..Table::default() };
+        Router::new(table, &Router::default(), 1, &Metrics::default(), Instant::now())
+    }
+
+    #[test]
+    fn a_wildcard_matches_one_label_that_has_no_routes_of_its_own() {
+        let router = router([("*.example.com", "/"), ("api.example.com", "/v1/")]);
+        for (host, path, want) in [
+            ("www.example.com", "/v1", Some("*.example.com")),
+            ("api.example.com", "/v1", Some("api.example.com")),
+            ("api.example.com", "/v12", None),
+            ("a.b.example.com", "/", None),
+            ("example.com", "/", None),
+        ] {
+            assert_eq!(router.route(host, path).map(|route| &*route.config.host), want, "{host}{path}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn the_longest_prefix_of_whole_segments_wins(
+            prefixes in prop::collection::vec("(/[aé]{1,2}){0,3}", 0..12),
+            path in "(/[aé]{0,2}){1,5}",
+        ) {
+            let router = router(prefixes.iter().map(|prefix| ("example.com", &**prefix)));
+            let matching = prefixes.iter().filter(|prefix| format!("{path}/").starts_with(&format!("{prefix}/")));
+            let found = router.route("example.com", &path).map(|route| &route.config.path);
+            prop_assert_eq!(found, matching.max_by_key(|prefix| prefix.len()));
+        }
+    }
+}

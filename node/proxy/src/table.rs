@@ -1,0 +1,94 @@
+//! The routes, backends and certificates that the owner tells the proxy to serve.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use rustls::sign::CertifiedKey;
+
+/// All settings that may change while the proxy runs.
+#[derive(Debug, Clone, Default)]
+pub struct Table {
+    /// Of two routes with the same host and path, the first is served.
+    pub routes: Vec<Route>,
+    /// Certificates by [`Route::host`].
+    pub certificates: BTreeMap<String, Arc<CertifiedKey>>,
+    /// The hosts whose HTTP-01 challenges are answered, each with the thumbprint of the ACME account.
+    pub challenges: BTreeMap<String, String>,
+    /// Proxies in front of this one, whose `X-Forwarded-*` headers are believed.
+    pub trusted_proxies: Vec<IpNet>,
+    /// Whether trusted proxies may begin a connection with a PROXY protocol header.
+    pub proxy_protocol: bool,
+    /// The port in redirects to HTTPS; `None` for 443.
+    pub https_port: Option<u16>,
+}
+
+/// A host and a path prefix, and the backends that serve them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Route {
+    /// In lower case, without a final dot. `*.example.com` matches one label, unless that name has routes of its own.
+    pub host: String,
+    /// A prefix of whole segments: `/api` matches `/api/users` but not `/apis`. Empty or `/` for all paths.
+    pub path: String,
+    /// Name of the service, for metrics and the access log.
+    pub service: String,
+    /// Whether requests without TLS are redirected to HTTPS.
+    pub https: bool,
+    pub protocol: Protocol,
+    /// The `max-age` of `Strict-Transport-Security`; `None` adds no such header.
+    pub hsts: Option<Duration>,
+    /// Longest silence before the head of the response; `None` for [`crate::Limits::response_timeout`].
+    pub timeout: Option<Duration>,
+    /// Whether each request is logged.
+    pub access_log: bool,
+    pub backends: Vec<Backend>,
+    /// True if there will be backends soon. Requests wait for them.
+    pub expects_backends: bool,
+}
+
+/// The protocol that the backends of a route speak.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub enum Protocol {
+    #[default]
+    Http1,
+    /// HTTP/2 without TLS, by prior knowledge (RFC 9113, 3.3).
+    H2c,
+}
+
+/// A task behind a route.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Backend {
+    pub endpoint: Endpoint,
+    /// Name of the task in logs, such as `web.1`.
+    pub name: Arc<str>,
+    /// True if the task runs on this node; it is then preferred to an equally loaded one.
+    pub local: bool,
+    /// True if the task's node is suspect; it is then used only if no other one is left.
+    pub suspect: bool,
+}
+
+/// Identifies a backend to the [`crate::Connector`]. The proxy only compares endpoints.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Endpoint {
+    pub node: u128,
+    pub task: u128,
+    pub address: SocketAddr,
+}
+
+/// Whether a listener or a client uses TLS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scheme {
+    Http,
+    Https,
+}
+
+impl Scheme {
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Http => "http",
+            Self::Https => "https",
+        }
+    }
+}

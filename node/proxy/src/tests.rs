@@ -1,0 +1,7 @@
+//! Tests of the whole proxy on loopback. Each test plays the backends itself, byte by byte.
+
+mod backends;
+mod fixture;
+mod limits;
+mod messages;
+mod tls;

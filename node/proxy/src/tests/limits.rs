@@ -1,0 +1,105 @@
+//! Clients that are slow or greedy.
+
+use super::fixture::{Fixture, GET, NO_CONTENT, SHORT, route, table};
+use crate::{Limits, Scheme};
+
+fn limited(limits: Limits) -> Fixture {
+    Fixture::with(table(route(&[1])), Scheme::Http, limits)
+}
+
+#[tokio::test]
+async fn a_connection_without_a_whole_request_is_closed() {
+    let limits = Limits { header_timeout: SHORT, ..Limits::default() };
+    for (scheme, beginning) in [
+        (Scheme::Http, ""),
+        (Scheme::Http, "GET / HTTP/1.1\nhost: a.test\n"),
+        (Scheme::Http, "PRI * HTTP/2.0\n\nSM\n\n"),
+        (Scheme::Https, "\x16\x03\x01"),
+    ] {
+        let fixture = Fixture::with(table(route(&[1])), scheme, limits);
+        fixture.client(beginning).await.rest().await;
+        assert_eq!(fixture.metrics.connections.get(), 0, "{beginning}");
+    }
+}
+
+#[tokio::test]
+async fn a_kept_connection_times_out_but_not_during_a_request() {
+    let mut fixture = limited(Limits { keep_alive_timeout: SHORT, ..Limits::default() });
+    let mut busy = fixture.client(GET).await;
+    let (_, _, mut backend) = fixture.backend().await;
+    let mut slow = fixture.client("HEAD / HTTP/1.1\nhost: b.test\n\nGET / HT").await;
+    slow.expect(404).await;
+    assert_eq!(slow.rest().await, "");
+    backend.send(NO_CONTENT).await;
+    busy.expect(204).await;
+    assert_eq!(busy.rest().await, "");
+}
+
+#[tokio::test]
+async fn a_silent_stream_is_closed_on_both_sides() {
+    let mut fixture = limited(Limits { idle_timeout: 10 * SHORT, keep_alive_timeout: SHORT, ..Limits::default() });
+    let mut client = fixture.client(GET).await;
+    let (_, _, mut backend) = fixture.backend().await;
+    backend.send("HTTP/1.1 200 OK\ntransfer-encoding: chunked\n\n").await;
+    client.expect(200).await;
+    assert_eq!(client.rest().await + &backend.rest().await, "");
+}
+
+#[tokio::test]
+async fn a_large_head_is_refused() {
+    let fixture = Fixture::new(route(&[1]));
+    let request = format!("GET / HTTP/1.1\nhost: a.test\ncookie: {}\n\n", "x".repeat(64 << 10));
+    fixture.client(&request).await.expect(431).await;
+}
+
+#[tokio::test]
+async fn a_client_that_fills_the_table_makes_room_for_another() {
+    let mut fixture = limited(Limits { connections: 2, ..Limits::default() });
+    let mut oldest = fixture.client("GET").await;
+    let _second = fixture.client("GET").await;
+    let _other = fixture.client_from(2, GET).await;
+    assert!(fixture.backend().await.1.contains("127.0.0.2"));
+    oldest.rest().await;
+    assert_eq!(fixture.metrics.connections_dropped.get(), 1);
+}
+
+#[tokio::test]
+async fn a_request_beyond_the_share_is_refused_until_another_ends() {
+    let mut fixture = limited(Limits { connections: 8, ..Limits::default() });
+    let mut client = fixture.client(GET).await;
+    let (_, _, mut backend) = fixture.backend().await;
+    fixture.client(GET).await.expect(429).await;
+    backend.send(NO_CONTENT).await;
+    client.expect(204).await;
+    client.send(GET).await;
+    assert!(backend.head().await.starts_with("GET"));
+}
+
+#[tokio::test]
+async fn too_many_resets_close_the_connection() {
+    let mut fixture = limited(Limits { resets_per_second: 1, ..Limits::default() });
+    let mut client = fixture.client("").await;
+    client.send_preface().await;
+    let mut backends = Vec::new();
+    for stream in (1..20).step_by(2) {
+        client.open_stream(stream).await;
+        backends.push(fixture.backend().await);
+    }
+    for stream in (1..20).step_by(2) {
+        client.reset_stream(stream).await;
+    }
+    client.rest().await;
+    assert_eq!(fixture.metrics.connections_dropped.get(), 1);
+}
+
+#[tokio::test]
+async fn too_many_handshakes_are_refused_before_they_cost_anything() {
+    let limits = Limits { handshakes_per_second: 1, header_timeout: SHORT, ..Limits::default() };
+    let fixture = Fixture::with(table(route(&[1])), Scheme::Https, limits);
+    for _ in 0..20 {
+        fixture.client("no TLS").await.rest().await;
+    }
+    let begun = fixture.metrics.handshakes_failed.get();
+    assert!((4..10).contains(&begun), "{begun}");
+    assert_eq!(fixture.metrics.connections_dropped.get(), 20 - begun);
+}

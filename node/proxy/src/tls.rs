@@ -1,0 +1,47 @@
+//! The TLS settings towards clients.
+
+use std::fmt;
+use std::sync::Arc;
+
+use rustls::ServerConfig;
+use rustls::crypto::ring::Ticketer;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use tokio::sync::watch;
+use tokio_rustls::TlsAcceptor;
+use tracing::warn;
+
+use crate::router::Router;
+
+/// The ALPN identifier of HTTP/2.
+pub(crate) const ALPN_H2: &[u8] = b"h2";
+
+/// Returns an acceptor for TLS 1.2 and 1.3 that takes its certificates from the present table.
+pub(crate) fn acceptor(router: watch::Receiver<Arc<Router>>) -> TlsAcceptor {
+    let mut config = ServerConfig::builder_with_provider(shoal_tls::provider())
+        .with_safe_default_protocol_versions()
+        .expect("ring has cipher suites for the default versions")
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(Resolver(router)));
+    config.alpn_protocols = vec![ALPN_H2.to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+    match Ticketer::new() {
+        Ok(ticketer) => config.ticketer = ticketer,
+        Err(error) => warn!(%error, "failed to make a key for TLS session tickets; few sessions will be resumed"),
+    }
+    Arc::new(config).into()
+}
+
+/// Has no default certificate, which would tell a scanner of addresses what is served here.
+struct Resolver(watch::Receiver<Arc<Router>>);
+
+impl ResolvesServerCert for Resolver {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        self.0.borrow().certificate(hello.server_name()?.trim_end_matches('.')).cloned()
+    }
+}
+
+impl fmt::Debug for Resolver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Resolver").finish_non_exhaustive()
+    }
+}

@@ -40,9 +40,10 @@ pub trait Connector: Send + Sync + 'static {
 /// The limits and timeouts of a proxy. A client is an IPv4 address or an IPv6 /64 network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Client connections; a further one evicts another or is closed. Also the limit on requests in flight, each of
-    /// which has a connection to a backend; a request beyond its client's share gets 429.
+    /// Client connections; a further one evicts another or is closed.
     pub connections: usize,
+    /// Requests in flight, each with a connection to a backend. A request beyond its client's share gets 429.
+    pub requests: usize,
     /// TLS handshakes of one client in a second, after a burst of four times as many. Further ones wait.
     pub handshakes_per_second: u32,
     /// HTTP/2 requests that one client may reset in a second, after a burst of four times as many. A further reset
@@ -62,10 +63,24 @@ pub struct Limits {
     pub response_timeout: Duration,
 }
 
+impl Limits {
+    /// Returns the default limits, lowered so that a fifth of a process's file descriptors is left for other uses.
+    pub fn for_descriptors(descriptors: u64) -> Self {
+        let fifth = usize::try_from(descriptors / 5).unwrap_or(usize::MAX);
+        let default = Self::default();
+        Self {
+            connections: default.connections.min(fifth.saturating_mul(3)),
+            requests: default.requests.min(fifth),
+            ..default
+        }
+    }
+}
+
 impl Default for Limits {
     fn default() -> Self {
         Self {
             connections: 16_384,
+            requests: 16_384,
             handshakes_per_second: 500,
             resets_per_second: 100,
             header_timeout: Duration::from_secs(10),

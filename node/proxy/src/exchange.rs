@@ -99,7 +99,7 @@ impl Exchange {
     /// Records the head of the response.
     pub(crate) fn record(&mut self, status: u16, error: Option<Error>) {
         self.status = Some(status);
-        let metrics = self.route.as_ref().map_or(&self.session.worker.shared.unrouted, |route| &route.metrics);
+        let metrics = self.route.as_ref().map_or(&self.session.worker.shared.metrics.unrouted, |route| &route.metrics);
         metrics.record(status, error, self.started.elapsed());
         if let Some(log) = &mut self.log {
             log.error = error;

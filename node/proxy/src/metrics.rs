@@ -24,6 +24,8 @@ type Labels = [(&'static str, String); 2];
 #[derive(Debug, Default)]
 pub struct Metrics {
     routes: Mutex<BTreeMap<Labels, Weak<RouteMetrics>>>,
+    /// Counts the requests that match no route.
+    pub(crate) unrouted: RouteMetrics,
     pub(crate) connections: Gauge,
     pub(crate) connections_dropped: Counter,
     pub(crate) handshakes: Counter,
@@ -46,10 +48,8 @@ struct Counts {
 impl Metrics {
     /// Returns the counters of a route, which are the same as long as somebody holds them.
     pub(crate) fn route(&self, route: &str, service: &str) -> Arc<RouteMetrics> {
-        // The encoder does not escape the values of labels.
-        let escape = |text: &str| text.replace(['"', '\\', '\n'], "_");
         let mut routes = self.routes.lock();
-        let entry = routes.entry([("route", escape(route)), ("service", escape(service))]).or_default();
+        let entry = routes.entry(labels(route, service)).or_default();
         let metrics = entry.upgrade().unwrap_or_default();
         *entry = Arc::downgrade(&metrics);
         metrics
@@ -63,7 +63,11 @@ impl Metrics {
     fn used_routes(&self) -> Vec<(Labels, Counts)> {
         let routes = self.routes.lock();
         let all = routes.iter().filter_map(|(labels, route)| Some((labels.clone(), route.upgrade()?.0.lock().clone())));
-        all.filter(|(_, counts)| !counts.statuses.is_empty()).collect()
+        // These series exist from the start, so that every family has one.
+        let mut unrouted = self.unrouted.0.lock().clone();
+        unrouted.statuses.entry(Error::NoRoute.status().as_u16()).or_default();
+        unrouted.errors.entry(Error::NoRoute.kind()).or_default();
+        all.filter(|(_, counts)| !counts.statuses.is_empty()).chain([(labels("", ""), unrouted)]).collect()
     }
 }
 
@@ -107,6 +111,10 @@ impl Collector for Metrics {
         }
         Ok(())
     }
+}
+
+fn labels(route: &str, service: &str) -> Labels {
+    [("route", route.to_owned()), ("service", service.to_owned())]
 }
 
 fn encode_counters<K: ToString>(

@@ -13,7 +13,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::config::{Config, Connector, Limits};
 use crate::connections::ConnectionTable;
-use crate::metrics::{Metrics, RouteMetrics};
+use crate::metrics::Metrics;
 use crate::quota::{RateLimiter, RequestQuota};
 use crate::router::Router;
 use crate::tls;
@@ -29,8 +29,6 @@ pub(crate) struct Shared {
     pub(crate) handshakes: RateLimiter,
     pub(crate) resets: RateLimiter,
     pub(crate) metrics: Arc<Metrics>,
-    /// Counts the requests that match no route.
-    pub(crate) unrouted: Arc<RouteMetrics>,
 }
 
 impl Shared {
@@ -43,11 +41,10 @@ impl Shared {
             tls: tls::acceptor(router.subscribe()),
             router,
             connections: ConnectionTable::new(limits.connections),
-            requests: RequestQuota::new(limits.connections),
+            requests: RequestQuota::new(limits.requests),
             handshakes: RateLimiter::new(limits.handshakes_per_second, now),
             resets: RateLimiter::new(limits.resets_per_second, now),
             metrics: config.metrics.clone(),
-            unrouted: config.metrics.route("", ""),
         }
     }
 

@@ -65,7 +65,7 @@ async fn a_client_that_fills_the_table_makes_room_for_another() {
 
 #[tokio::test]
 async fn a_request_beyond_the_share_is_refused_until_another_ends() {
-    let mut fixture = limited(Limits { connections: 8, ..Limits::default() });
+    let mut fixture = limited(Limits { requests: 8, ..Limits::default() });
     let mut client = fixture.client(GET).await;
     let (_, _, mut backend) = fixture.backend().await;
     fixture.client(GET).await.expect(429).await;

@@ -1,5 +1,6 @@
 //! The table of client connections: when each times out, and which one is evicted when the table is full.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::config::Limits;
 use crate::quota::client_key;
 
 /// Number of connections that are compared for one eviction.
-const CANDIDATES_MAX: usize = 64;
+const CANDIDATES_MAX: usize = 1024;
 
 /// What a connection is doing, and the means to close it.
 #[derive(Debug)]
@@ -134,8 +135,9 @@ impl Drop for Registration {
 }
 
 impl State {
-    /// Chooses among the oldest connections of the clients that have the most: an idle one before a busy one, then the
-    /// one that has been silent longest. A busy one is only taken from a client that has more than `newcomer` will.
+    /// Chooses among the oldest connections of the clients that have the most: an idle one before a busy one, then by
+    /// the client's count, then the one that has been silent longest. None is taken from a client that has fewer than
+    /// `newcomer`, and a busy one only from a client that has more than `newcomer` will.
     fn victim(&self, newcomer: IpAddr) -> Option<(IpAddr, u64)> {
         let own = self.counts.get(&newcomer).copied().unwrap_or(0);
         let clients = self.ranking.iter().rev().take_while(|(count, _)| *count >= own);
@@ -145,9 +147,7 @@ impl State {
         candidates
             .take(CANDIDATES_MAX)
             .filter(|(count, _, activity)| !activity.is_busy() || *count > own + 1)
-            .min_by_key(|(count, _, activity)| {
-                (std::cmp::Reverse(*count), activity.is_busy(), activity.last_active.get())
-            })
+            .min_by_key(|(count, _, activity)| (activity.is_busy(), Reverse(*count), activity.last_active.get()))
             .map(|(_, key, _)| key)
     }
 
@@ -181,7 +181,8 @@ mod tests {
         for (name, open, newcomer, want) in [
             ("the oldest of the largest", [(1, false), (2, false), (2, false)], 3, Some(1)),
             ("idle before busy", [(1, false), (2, true), (2, false)], 3, Some(2)),
-            ("busy ones of a larger client", [(1, false), (2, true), (2, true)], 3, Some(1)),
+            ("also that of a smaller client", [(1, false), (2, true), (2, true)], 3, Some(0)),
+            ("busy ones of a larger client", [(1, true), (2, true), (2, true)], 3, Some(1)),
             ("the largest evicts its own", [(1, false), (2, true), (2, false)], 2, Some(2)),
             ("and never a smaller one's", [(1, false), (2, true), (2, true)], 2, None),
             ("equals keep busy ones", [(1, true), (2, true), (3, true)], 4, None),

@@ -15,7 +15,7 @@ const BUCKETS: usize = 4096;
 
 /// A client may have one request in flight for this many that are still free. Shares thus shrink as the proxy fills
 /// up, and some room is left for a newcomer.
-const FREE_PER_REQUEST: usize = 8;
+const FREE_PER_REQUEST: usize = 15;
 
 /// A client may use at once what its rate allows in this time.
 const BURST: Duration = Duration::from_secs(4);
@@ -115,12 +115,12 @@ mod tests {
         let quota = RequestQuota::new(16_384);
         let take_all = |number| std::iter::from_fn(|| quota.acquire(client(number))).collect::<Vec<_>>();
         let taken: Vec<_> = (0..20).map(take_all).collect();
-        assert_eq!(taken[0].len(), 1821);
+        assert_eq!(taken[0].len(), 1024);
         // One newcomer may share a bucket with a greedy client.
         let newcomer = (20..30).map(take_all).find(|tickets| !tickets.is_empty()).unwrap();
-        assert!(newcomer.len() > 100);
+        assert!(newcomer.len() > 250);
         taken.into_iter().flatten().chain(newcomer).for_each(|ticket| quota.release(ticket));
-        assert_eq!(take_all(0).len(), 1821);
+        assert_eq!(take_all(0).len(), 1024);
     }
 
     #[test]

@@ -6,11 +6,16 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use rustls::client::Resumption;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
 /// Upper bound on an answer's bytes, so that a faulty server cannot exhaust the memory.
 const ANSWER_BYTES_MAX: u64 = 64 << 20;
@@ -69,6 +74,32 @@ pub fn unix(socket: &Path, method: &str, path: &str, body: &str, limit: Duration
     )
     .context("send request")?;
     read(&mut stream, |_| false, |stream| Ok(stream.set_read_timeout(Some(left(deadline)?))?))
+}
+
+/// An HTTPS client that trusts one root certificate, and resumes no session.
+#[derive(Debug)]
+pub struct TlsClient(Arc<ClientConfig>);
+
+impl TlsClient {
+    /// Takes the root certificate in PEM.
+    pub fn new(root: &str) -> Result<Self> {
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_slice(root.as_bytes())?)?;
+        let mut config = shoal_tls::client_builder().with_root_certificates(roots).with_no_client_auth();
+        config.resumption = Resumption::disabled();
+        Ok(Self(Arc::new(shoal_tls::with_http1(config))))
+    }
+
+    /// Makes a handshake for `host` on a new connection, sends a `GET` and returns the response. The connection stays
+    /// open. `limit` is for each read.
+    pub fn get(&self, socket: &mut TcpStream, host: &str, path: &str, limit: Duration) -> Result<Answer> {
+        socket.set_nodelay(true)?;
+        socket.set_read_timeout(Some(limit))?;
+        let mut tls = ClientConnection::new(self.0.clone(), host.to_owned().try_into()?)?;
+        let mut stream = rustls::Stream::new(&mut tls, socket);
+        stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes()).context("send request")?;
+        read(&mut stream, |bytes| parse(bytes).is_ok(), |_| Ok(()))
+    }
 }
 
 /// Percent-encodes everything but letters and digits, for a query.

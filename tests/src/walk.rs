@@ -3,6 +3,7 @@
 //! The demo and the end-to-end tests run the same steps. Each step checks its result and fails if that is wrong.
 
 use std::collections::BTreeSet;
+use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::evidence;
+use crate::http::{TlsClient, in_namespace};
 use crate::lab::{IMAGE, Lab, PORT};
 use crate::load::{Load, Tally};
 use crate::shoal::text;
@@ -17,6 +19,9 @@ use crate::wait::{wait_for, wait_until};
 
 /// The port that the walk's service publishes.
 pub const PUBLISHED: u16 = 8080;
+
+/// The name under which the walk's service is served.
+const SITE: &str = "demo.test";
 
 /// The port of the service that sends requests to another service.
 const FRONT: u16 = 8081;
@@ -82,6 +87,7 @@ pub fn walk(lab: &Lab, archive: &Path, is_verbose: bool) -> Result<()> {
     let report = &mut Report { is_verbose, steps: 0 };
     form(lab, report).context("forming a cluster")?;
     create(lab, report, archive).context("creating a service")?;
+    serve_https(lab, report).context("serving a name")?;
     inspect_cluster(lab, report).context("looking around")?;
     talk(lab, report).context("letting services talk")?;
     scale(lab, report, 5).context("scaling up")?;
@@ -135,6 +141,31 @@ fn create(lab: &Lab, report: &mut Report, archive: &Path) -> Result<()> {
     }
     report.step(&format!("The service 'http' has two replicas: both answer on port {PUBLISHED} of every node."));
     Ok(())
+}
+
+/// Gives the service a name, and checks its certificate on every node against the root of the private CA.
+fn serve_https(lab: &Lab, report: &mut Report) -> Result<()> {
+    let first = lab.node(1);
+    let bind = |port| in_namespace(first.namespace().as_deref(), || Ok(TcpListener::bind((first.address(), port))?));
+    if bind(80).and(bind(443)).is_err() {
+        report.step("NOT SHOWN: HTTPS for a name needs ports 80 and 443, and another program uses one of them.");
+        return Ok(());
+    }
+    report.run(lab, 1, &["service", "update", "--detach", "--http-add", &format!("{SITE}:80,tls=internal"), "http"])?;
+    let (root, _) = wait_for("the private CA has a root", SEE_WAIT, || first.shoal().ok(&["route", "ca"]).map(Some))?;
+    let client = TlsClient::new(&root)?;
+    for node in lab.running() {
+        let get = || client.get(&mut TcpStream::connect((node.address(), 443))?, SITE, "/", SEE_WAIT);
+        let what = format!("both replicas answer https://{SITE} at {}", node.address());
+        let mut slots = BTreeSet::new();
+        let took = wait_until(&what, MOVE_WAIT, || {
+            slots.extend(in_namespace(lab.client_namespace().as_deref(), get)?.fields().remove("Slot"));
+            Ok(slots.len() == 2)
+        })?;
+        report.measured(&what, took);
+    }
+    report.step(&format!("'http' gets a name: every node serves https://{SITE}, certified by the private CA."));
+    show(lab, 1, &["route", "ls"])
 }
 
 fn inspect_cluster(lab: &Lab, report: &mut Report) -> Result<()> {

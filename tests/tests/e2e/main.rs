@@ -28,6 +28,7 @@ mod durability;
 mod events;
 mod exec;
 mod failover;
+mod front_door;
 mod health;
 mod image_transfer;
 mod images;

@@ -63,7 +63,7 @@ pub(crate) fn ingress(printer: &Printer, args: &LabArgs) -> Result<()> {
 }
 
 /// Waits until all tasks run on a node. Returns the addresses on which they listen.
-fn task_addresses(node: Node<'_>) -> Result<Vec<SocketAddr>> {
+pub(crate) fn task_addresses(node: Node<'_>) -> Result<Vec<SocketAddr>> {
     let mut addresses = Vec::new();
     wait_until("the tasks run", LIMIT, || {
         let pids: Vec<i32> = node.tasks().values().filter_map(|pids| pids.first().copied()).collect();

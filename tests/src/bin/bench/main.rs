@@ -20,6 +20,7 @@ mod crowd;
 mod database;
 mod failover;
 mod growth;
+mod https;
 mod idle;
 mod ingress;
 mod load;
@@ -48,7 +49,7 @@ struct Args {
     /// Driver that runs the containers
     #[arg(long, value_enum, default_value_t = Driver::Embedded)]
     driver: Driver,
-    /// Rounds of each failover
+    /// Rounds of each failover, and of each load in 'https'
     #[arg(long, default_value_t = 10)]
     rounds: usize,
     /// Rounds of each failover, update and scaling on a real Docker Swarm, for comparison
@@ -103,6 +104,8 @@ enum Name {
     FalseAlarmsPause,
     /// Throughput of a published port, local and through the tunnel, compared with HAProxy and with direct connections
     Ingress,
+    /// HTTPS for a name: requests, latency, handshakes and memory, compared with Caddy, Traefik, nginx and HAProxy
+    Https,
     /// Throughput between tasks in an overlay network, compared with Docker Swarm and wireguard-go
     Networks,
     /// Downtime of PostgreSQL while its service is changed and its machine fails
@@ -242,6 +245,7 @@ fn run(args: &Args) -> Result<()> {
             Name::FailoverCut => failover(Loss::Cut)?,
             Name::FalseAlarmsLoss => alarms::false_alarms(&printer, &lab, Disturbance::Loss, args.duration)?,
             Name::FalseAlarmsPause => alarms::false_alarms(&printer, &lab, Disturbance::Pause, args.duration)?,
+            Name::Https => https::https(&printer, &lab, args.rounds)?,
             Name::Ingress => ingress::ingress(&printer, &lab)?,
             Name::Networks => networks::networks(&printer, &lab)?,
             Name::Database => database::database(&printer, &lab, args.swarm > 0)?,

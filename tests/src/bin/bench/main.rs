@@ -20,6 +20,7 @@ mod crowd;
 mod database;
 mod failover;
 mod growth;
+mod https;
 mod idle;
 mod ingress;
 mod links;
@@ -49,7 +50,7 @@ struct Args {
     /// Driver that runs the containers
     #[arg(long, value_enum, default_value_t = Driver::Embedded)]
     driver: Driver,
-    /// Rounds of each failover
+    /// Rounds of each failover, and of each load in 'https'
     #[arg(long, default_value_t = 10)]
     rounds: usize,
     /// Rounds of each failover, update and scaling on a real Docker Swarm, for comparison
@@ -106,6 +107,8 @@ enum Name {
     FalseAlarmsPause,
     /// Throughput of a published port, local and through the tunnel, compared with HAProxy and with direct connections
     Ingress,
+    /// HTTPS for a name: requests, latency, handshakes and memory, compared with Caddy, Traefik, nginx and HAProxy
+    Https,
     /// Throughput between tasks in an overlay network, compared with Docker Swarm and wireguard-go
     Networks,
     /// False alarms, failover and throughput on far, lossy and narrow links and behind NAT, compared with VXLAN
@@ -251,6 +254,7 @@ fn run(args: &Args) -> Result<()> {
             Name::FailoverCut => failover(Loss::Cut)?,
             Name::FalseAlarmsLoss => alarms::false_alarms(&printer, &lab, Disturbance::Loss, args.duration)?,
             Name::FalseAlarmsPause => alarms::false_alarms(&printer, &lab, Disturbance::Pause, args.duration)?,
+            Name::Https => https::https(&printer, &lab, args.rounds)?,
             Name::Ingress => ingress::ingress(&printer, &lab)?,
             Name::Networks => networks::networks(&printer, &lab)?,
             Name::Links => links::links(&printer, &lab, &args.links)?,

@@ -59,6 +59,9 @@ impl Level {
     /// ([`crate::spec::ContainerSpec::extended_setting`]).
     pub const EXTENDED_SETTINGS: Level = Level(4);
 
+    /// From this level on, labels declare HTTP routes ([`crate::http`]), whose certificates are in the catalog.
+    pub const HTTP_ROUTES: Level = Level(4);
+
     /// Returns the level of a version such as `0.2.0`; `None` if this version does not know it.
     pub fn from_version(version: &str) -> Option<Level> {
         let mut numbers = version.split('.').map(str::parse::<u16>);

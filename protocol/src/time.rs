@@ -72,6 +72,14 @@ impl WallTime {
     }
 }
 
+impl Add<Duration> for WallTime {
+    type Output = WallTime;
+
+    fn add(self, duration: Duration) -> WallTime {
+        WallTime(self.0.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)))
+    }
+}
+
 impl fmt::Display for WallTime {
     /// Formats the time as RFC 3339 with nanoseconds, as Docker's API does.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -18,6 +18,7 @@ use crate::spec::{GenericResources, PortConfig};
 use crate::subnet::Subnet;
 use crate::task::TaskState;
 use crate::time::WallTime;
+use crate::tls::{TLS_TAG, TlsRecord};
 use crate::token::RoleGrant;
 use crate::write::outcome::Written;
 
@@ -68,6 +69,8 @@ pub enum Value {
     Level(Level),
     /// JSON of a [`crate::spec::TaskTemplate`], for [`Key::template`].
     Template(String),
+    /// A certificate or ACME account, for [`TlsRecord::key`].
+    Tls(TlsRecord),
 }
 
 /// The reasons why a record's body cannot be used. The record itself is kept as it is.
@@ -120,6 +123,7 @@ impl Value {
             Key::Demand(_) => Self::Demand(codec::decode_lenient(body)?),
             Key::Other { .. } if *key == Key::LEVEL => Self::Level(codec::decode(body)?),
             Key::Other { .. } if key.template_of().is_some() => Self::Template(codec::decode(body)?),
+            Key::Other { tag: TLS_TAG, .. } => Self::Tls(codec::decode(body)?),
             Key::Other { tag, .. } => return Err(ValueError::Kind(*tag)),
         };
         value.check(key)?;
@@ -167,6 +171,7 @@ impl Value {
                 | (Self::Demand(_), Key::Demand(_))
                 | (Self::Level(_), &Key::LEVEL)
         ) || matches!(self, Self::Template(_)) && key.template_of().is_some()
+            || matches!(self, Self::Tls(record) if record.key() == *key)
     }
 
     /// Encodes the value as the body of a record. Fields that were added after version 0.1 are left out while they are
@@ -189,6 +194,7 @@ impl Value {
             Self::Demand(value) => codec::encode(value),
             Self::Level(value) => codec::encode(value),
             Self::Template(value) => codec::encode(value),
+            Self::Tls(value) => codec::encode(value),
         }
     }
 }

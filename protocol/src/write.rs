@@ -7,6 +7,7 @@ use crate::level::Level;
 use crate::object::network::NetworkSpec;
 use crate::object::{FileSpec, Kind, Sealed};
 use crate::spec::{Availability, NodeSpec, ServiceSpec, SpecError};
+use crate::tls::TlsChange;
 use crate::token::Role;
 use crate::value::ClusterObject;
 
@@ -141,6 +142,11 @@ pub enum Write {
         /// The new level of the cluster.
         to: Level,
     },
+    /// Stores or removes certificates and ACME accounts. Versions below level 4 do not know this request.
+    UpdateTls {
+        /// The changes, of which all or none are made.
+        changes: Vec<TlsChange>,
+    },
 }
 
 /// The change of a service's registry credentials in an update. Source: Docker Engine API v1.50, `registryAuthFrom`.
@@ -178,6 +184,7 @@ impl Write {
             | Self::DrainForShutdown { .. }
             | Self::RemoveNode { .. }
             | Self::ResealSecret { .. }
+            | Self::UpdateTls { .. }
             | Self::RemoveObject { .. }
             | Self::RaiseLevel { .. } => Ok(()),
         };
@@ -200,6 +207,7 @@ impl Write {
             | Self::UpdateObject { spec, .. } => spec.len(),
             Self::CreateObject { spec, data, .. } => spec.len() + data.len(),
             Self::ResealSecret { data, .. } => data.len(),
+            Self::UpdateTls { changes } => crate::codec::encode(changes).map_or(0, |bytes| bytes.len()),
             Self::UpdateCluster { cluster } => {
                 let roots = cluster.former_roots.iter().chain([&cluster.root_pem]).map(String::len);
                 cluster.sealed.len()

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::error::{SpecError, invalid, unsupported};
 use super::node_loss::{RESCHEDULE, WAIT};
 use super::{LogDriver, is_zero};
+use crate::http::HttpSettings;
 use crate::json::Unsupported;
 
 /// Name of every cluster; it cannot be changed. Source: SwarmKit, `store.DefaultClusterName`.
@@ -42,6 +43,9 @@ pub struct ClusterSpec {
     pub task_defaults: TaskDefaults,
     /// Encryption of the managers' keys on disk.
     pub encryption_config: EncryptionConfig,
+    /// Settings of HTTP routes. Docker's API lacks this field.
+    #[serde(rename = "HTTP", skip_serializing_if = "Option::is_none")]
+    pub http: Option<HttpSettings>,
     /// The data path port of [`InitRequest`], only kept to be shown: tasks' traffic uses the port between nodes.
     #[serde(skip_serializing_if = "is_zero")]
     pub data_path_port: u32,
@@ -155,7 +159,9 @@ impl ClusterSpec {
     /// Returns the names of the secrets that settings refer to, each after the flag that sets it.
     pub fn secrets(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let named = [("--alert-webhook", &self.alert_webhook), ("--alert-heartbeat", &self.alert_heartbeat)];
-        named.into_iter().filter_map(|(flag, name)| Some((flag, name.as_deref()?)))
+        let eab = self.http.iter().map(|http| ("--acme-eab-secret", &*http.acme.eab_secret));
+        let named = named.into_iter().filter_map(|(flag, name)| Some((flag, name.as_deref()?)));
+        named.chain(eab.filter(|(_, name)| !name.is_empty()))
     }
 
     /// Refuses settings that have no effect here but that users would rely on.
@@ -172,6 +178,7 @@ impl ClusterSpec {
         if self.alert_delay != 0 && !ALERT_DELAYS.contains(&Duration::from_nanos(self.alert_delay)) {
             return invalid("--alert-delay has to be between 1s and 24h");
         }
+        self.http.iter().try_for_each(HttpSettings::check).map_err(SpecError::Invalid)?;
         let ca = &self.ca_config;
         for (is_given, what) in [
             (ca.external_cas.is_set, "an external CA (--external-ca) is"),
@@ -188,6 +195,9 @@ impl ClusterSpec {
     /// Merges the settings of an update into these. Only affects those that are stored as JSON. Source: moby,
     /// `convert.MergeSwarmSpecToGRPC`.
     pub fn merge(&mut self, sent: &Self) {
+        if sent.http.is_some() {
+            self.http.clone_from(&sent.http);
+        }
         if sent.labels.is_some() {
             self.labels.clone_from(&sent.labels);
         }

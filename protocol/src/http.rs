@@ -1,0 +1,78 @@
+//! HTTP routes: the labels that declare them, the cluster's settings for them, and their status in the API.
+
+use serde::{Deserialize, Serialize};
+
+pub mod labels;
+mod settings;
+
+pub use labels::{BackendProtocol, HttpRoute, RouteOptions, TlsMode};
+pub use settings::{AcmeSettings, HttpSettings, LETS_ENCRYPT};
+
+/// Node label that selects the nodes that serve routes: `true` or `false`.
+pub const FRONT_DOOR_LABEL: &str = "shoal.front-door";
+/// Port on which front doors serve HTTP.
+pub const HTTP_PORT: u16 = 80;
+/// Port on which front doors serve HTTPS.
+pub const HTTPS_PORT: u16 = 443;
+
+/// The state of a route. Source: shoal's own API, `GET /shoal/routes`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct RouteStatus {
+    /// Host name, which may be a wildcard.
+    pub host: String,
+    /// Path prefix; empty for all paths.
+    pub path: String,
+    /// Name of the service.
+    pub service: String,
+    /// Identifier of the service.
+    #[serde(rename = "ServiceID")]
+    pub service_id: String,
+    /// Port inside the containers.
+    pub port: u16,
+    /// Number of healthy tasks.
+    pub backends: usize,
+    /// Source of the certificate, as in the label.
+    #[serde(rename = "TLS")]
+    pub tls: String,
+    /// Issuer of the certificate that is served; empty without one.
+    pub issuer: String,
+    /// Expiry of that certificate in seconds since 1970.
+    pub not_after: Option<u64>,
+    /// Whole days until then.
+    pub days_left: Option<u64>,
+    /// What is wrong, and the remedy; empty if nothing is.
+    pub problem: String,
+}
+
+impl RouteStatus {
+    /// Returns the host name with the path prefix.
+    pub fn name(&self) -> String {
+        format!("{}{}", self.host, self.path)
+    }
+
+    /// Returns the texts for a table: name, service, backends, issuer, days left and problem.
+    pub fn cells(&self) -> [String; 6] {
+        let issuer = match self.not_after {
+            Some(_) => &self.issuer,
+            None if self.tls.parse() == Ok(TlsMode::Off) => "(no TLS)",
+            None => "(pending)",
+        };
+        let days = self.days_left.map(|days| days.to_string()).unwrap_or_default();
+        [self.name(), self.service.clone(), self.backends.to_string(), issuer.to_owned(), days, self.problem.clone()]
+    }
+}
+
+/// A request to replace keys before they are due. Source: shoal's own API, `POST /shoal/routes/renew`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct RenewRequest {
+    /// Host name that gets a new key and certificate; empty for none.
+    pub host: String,
+    /// True to have the CA revoke that name's present certificate once it is replaced.
+    pub revoke: bool,
+    /// True to register another ACME account.
+    pub new_account: bool,
+    /// True to replace the root of the private CA.
+    pub new_root: bool,
+}

@@ -1,0 +1,269 @@
+//! The service labels that declare HTTP routes: `shoal.http.PORT` and `shoal.http.PORT.OPTION`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::ops::Bound;
+use std::str::FromStr;
+use std::time::Duration;
+
+use crate::object::NAME_CHARS_MAX;
+use crate::units::Nanos;
+
+/// Start of every label of a route.
+pub const PREFIX: &str = "shoal.http.";
+
+/// Upper bounds on a host name and on each part of it. Source: RFC 1035, 2.3.4.
+const HOST_BYTES_MAX: usize = 253;
+const DNS_LABEL_BYTES_MAX: usize = 63;
+const PATH_BYTES_MAX: usize = 256;
+
+type Labels = BTreeMap<String, String>;
+
+/// A host name and path prefix that lead to a port of a service's containers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HttpRoute {
+    /// In lower case and without a final dot. A leading `*.` stands for one DNS label.
+    pub host: String,
+    /// Without a final slash; empty for all paths.
+    pub path: String,
+    /// Port inside the containers.
+    pub port: u16,
+    /// The options, which all routes to that port share.
+    pub options: RouteOptions,
+}
+
+/// The options of the routes to one port.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RouteOptions {
+    /// Source of the certificate.
+    pub tls: TlsMode,
+    /// Protocol that the containers speak.
+    pub protocol: BackendProtocol,
+    /// `max-age` of `Strict-Transport-Security`; `None` sends no such header.
+    pub hsts: Option<Duration>,
+    /// Time for which a container may be silent before it responds; `None` means the default.
+    pub timeout: Option<Duration>,
+}
+
+/// The source of a name's certificate.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum TlsMode {
+    /// The cluster's ACME directory.
+    #[default]
+    Auto,
+    /// The cluster's private CA.
+    Internal,
+    /// The secret of this name, which has the chain and the key.
+    Secret(String),
+    /// None: the name is served by plain HTTP.
+    Off,
+}
+
+/// The protocol between a front door and a container.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum BackendProtocol {
+    /// HTTP/1.1.
+    #[default]
+    Http,
+    /// HTTP/2 without TLS.
+    H2c,
+}
+
+/// Returns the labels that belong to routes.
+pub fn of_routes(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
+    let from_prefix = labels.range::<str, _>((Bound::Included(PREFIX), Bound::Unbounded));
+    from_prefix.take_while(|(label, _)| label.starts_with(PREFIX))
+}
+
+/// Parses the routes of a service. The error names the label and the remedy.
+pub fn parse(labels: &Labels) -> Result<Vec<HttpRoute>, String> {
+    let mut ports: BTreeMap<u16, (&str, RouteOptions)> = BTreeMap::new();
+    // A label sorts before those that it is a prefix of, so the names of a port come before its options.
+    for (label, value) in of_routes(labels) {
+        let in_label = |reason| format!("label {label}: {reason}");
+        let mut parts = label[PREFIX.len()..].splitn(2, '.');
+        let port = parse_port(parts.next().unwrap_or_default()).map_err(in_label)?;
+        match (parts.next(), ports.get_mut(&port)) {
+            (None, _) => drop(ports.insert(port, (value, RouteOptions::default()))),
+            (Some(option), Some((_, options))) => options.set(option, value).map_err(in_label)?,
+            (Some(_), None) => return Err(in_label(format!("port {port} has no names; add {PREFIX}{port}=NAME"))),
+        }
+    }
+    let mut routes = Vec::new();
+    let mut seen = BTreeSet::new();
+    for (port, (names, options)) in ports {
+        let in_label = |reason| format!("label {PREFIX}{port}: {reason}");
+        for name in names.split(',') {
+            let (host, path) = parse_name(name).map_err(in_label)?;
+            if host.starts_with('*') && options.tls == TlsMode::Auto {
+                return Err(in_label(format!(
+                    "ACME over HTTP cannot prove the wildcard {host}; set {PREFIX}{port}.tls to secret:NAME or internal"
+                )));
+            }
+            if !seen.insert((host.clone(), path.clone())) {
+                return Err(in_label(format!("{host}{path} is named twice; remove one")));
+            }
+            routes.push(HttpRoute { host, path, port, options: options.clone() });
+        }
+    }
+    Ok(routes)
+}
+
+/// Parses a container's port. Only one spelling is accepted, so that two labels never mean the same port.
+pub fn parse_port(text: &str) -> Result<u16, String> {
+    let port = text.parse().ok().filter(|_| !text.starts_with(['0', '+']));
+    port.ok_or_else(|| format!("'{text}' is not a port: expected the container's, from 1 to 65535"))
+}
+
+/// Parses `HOST[/PATH]` into the forms that [`HttpRoute`] has.
+pub fn parse_name(text: &str) -> Result<(String, String), String> {
+    let text = text.trim();
+    let (host, path) = text.split_at(text.find('/').unwrap_or(text.len()));
+    let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
+    let path = path.strip_suffix('/').unwrap_or(path);
+    let is_dns_label = |label: &str| {
+        (1..=DNS_LABEL_BYTES_MAX).contains(&label.len())
+            && label.trim_matches('-') == label
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    };
+    let is_segment = |segment: &str| {
+        !["", ".", ".."].contains(&segment)
+            && segment.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~@+".contains(&byte))
+    };
+    let remedy = if !host.is_ascii() {
+        "write an international name in its xn-- form"
+    } else if host.contains(':') {
+        "leave out the scheme and the port"
+    } else if host.len() > HOST_BYTES_MAX || !host.strip_prefix("*.").unwrap_or(&host).split('.').all(is_dns_label) {
+        "expected a host name such as example.com or *.example.com, and commas between names"
+    } else if host.rsplit('.').next().is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit())) {
+        "use a host name, or publish a port to be reached by address"
+    } else if path.len() > PATH_BYTES_MAX || !path.split('/').skip(1).all(is_segment) {
+        "expected a path prefix such as /api/v1, of letters, digits and -._~@+"
+    } else {
+        return Ok((host, path.to_owned()));
+    };
+    Err(format!("'{}' is not a route: {remedy}", text.escape_debug()))
+}
+
+/// Returns the names of the secrets that have the certificates of these routes.
+pub fn secrets(labels: &Labels) -> impl Iterator<Item = &str> {
+    of_routes(labels).filter_map(|(label, value)| secret_of(label, value))
+}
+
+/// Replaces the names of those secrets for which `rename` returns another.
+pub fn rename_secrets(labels: &mut Labels, rename: impl Fn(&str) -> Option<String>) {
+    for (label, value) in labels {
+        if let Some(name) = secret_of(label, value).and_then(&rename) {
+            *value = TlsMode::Secret(name).to_string();
+        }
+    }
+}
+
+fn secret_of<'a>(label: &str, value: &'a str) -> Option<&'a str> {
+    value.strip_prefix("secret:").filter(|_| label.starts_with(PREFIX) && label.ends_with(".tls"))
+}
+
+impl RouteOptions {
+    /// Sets an option from the last part of its label, and its value.
+    pub fn set(&mut self, option: &str, value: &str) -> Result<(), String> {
+        let duration = || value.parse().map(|Nanos(nanos)| Duration::from_nanos(nanos));
+        match (option, value) {
+            ("tls", _) => self.tls = value.parse()?,
+            ("protocol", "http") => self.protocol = BackendProtocol::Http,
+            ("protocol", "h2c") => self.protocol = BackendProtocol::H2c,
+            ("protocol", _) => return Err(format!("'{value}' is not a protocol: expected http or h2c")),
+            ("hsts", _) => self.hsts = Some(duration()?),
+            ("timeout", _) if duration()?.is_zero() => return Err("expected a timeout above 0, such as 5m".to_owned()),
+            ("timeout", _) => self.timeout = Some(duration()?),
+            _ => return Err(format!("'{option}' is not an option: expected tls, protocol, hsts or timeout")),
+        }
+        Ok(())
+    }
+}
+
+impl FromStr for TlsMode {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match (text, text.strip_prefix("secret:")) {
+            ("auto", _) => Ok(Self::Auto),
+            ("internal", _) => Ok(Self::Internal),
+            ("off", _) => Ok(Self::Off),
+            (_, Some(name)) if (1..=NAME_CHARS_MAX).contains(&name.len()) => Ok(Self::Secret(name.to_owned())),
+            _ => Err(format!("'{text}' is not a source of certificates: expected auto, internal, secret:NAME or off")),
+        }
+    }
+}
+
+impl fmt::Display for TlsMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Auto => f.write_str("auto"),
+            Self::Internal => f.write_str("internal"),
+            Self::Secret(name) => write!(f, "secret:{name}"),
+            Self::Off => f.write_str("off"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn parsed(labels: &str) -> Result<Vec<HttpRoute>, String> {
+        let pairs = labels.split(';').filter_map(|pair| pair.split_once('='));
+        parse(&pairs.map(|(label, value)| (format!("{PREFIX}{label}"), value.to_owned())).collect())
+    }
+
+    #[test]
+    fn names_are_normalized_and_get_the_options_of_their_port() {
+        let routes = parsed("80=Example.COM., example.com/Api/;8080=*.lan;8080.tls=secret:lan").unwrap();
+        let show = |route: &HttpRoute| format!("{}{}:{} {}", route.host, route.path, route.port, route.options.tls);
+        let shown: Vec<String> = routes.iter().map(show).collect();
+        assert_eq!(shown, ["example.com:80 auto", "example.com/Api:80 auto", "*.lan:8080 secret:lan"]);
+    }
+
+    #[test]
+    fn a_malformed_label_is_refused_with_its_remedy() {
+        for (labels, remedy) in [
+            ("web=a.com", "expected the container's"),
+            ("080=a.com", "expected the container's"),
+            ("80=", "expected a host name"),
+            ("80=a.com b.com", "commas between names"),
+            ("80=a.*.com", "expected a host name"),
+            ("80=https://a.com", "leave out the scheme"),
+            ("80=bücher.de", "xn--"),
+            ("80=192.0.2.1", "publish a port"),
+            ("80=a.com/api/*", "expected a path prefix"),
+            ("80=a.com/../b", "expected a path prefix"),
+            ("80=*.a.com", "secret:NAME or internal"),
+            ("80=a.com;81=A.com/", "named twice"),
+            ("80.tls=off", "add shoal.http.80=NAME"),
+            ("80=a.com;80.tls=true", "expected auto"),
+            ("80=a.com;80.ssl=off", "expected tls"),
+            ("80=a.com;80.timeout=0", "above 0"),
+        ] {
+            let error = parsed(labels).unwrap_err();
+            assert!(error.contains(remedy), "{labels}: {error}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(2000))]
+
+        #[test]
+        fn any_labels_are_refused_or_give_names_in_normal_form(
+            name in r"(\*\.)?([aB1]{1,3}[.-]?){1,3}(/[aB.]{0,3}){0,2}([*,./: ]|(?s:.)){0,2}",
+            option in r"(;80\.(tls|hsts|timeout|protocol|.?)=(off|secret:.?|h2c|[0-9.]{0,25}[hms]|.{0,4}))?(;.?.?=a)?",
+        ) {
+            for HttpRoute { host, path, .. } in parsed(&format!("80={name}{option}")).unwrap_or_default() {
+                // Host names become file names and labels of metrics.
+                prop_assert!(!host.starts_with('.') && !host.contains(['/', '"', '\\', '\n', '\0']));
+                prop_assert_eq!(parse_name(&format!("{host}{path}")), Ok((host, path)));
+            }
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! The cluster's settings for HTTP routes.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+/// The default ACME directory.
+pub const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
+
+/// The settings of all front doors. An update replaces them as a whole.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct HttpSettings {
+    /// The CA for names with `tls=auto`.
+    #[serde(rename = "ACME")]
+    pub acme: AcmeSettings,
+    /// Addresses and CIDR ranges of the proxies whose forwarded headers are believed.
+    pub trusted_proxies: Vec<String>,
+    /// True if those proxies may begin a connection with a header of the PROXY protocol.
+    pub proxy_protocol: bool,
+    /// True if front doors log each request.
+    pub access_log: bool,
+}
+
+/// How the cluster reaches its CA and registers there. Empty fields are not set.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct AcmeSettings {
+    /// URL of the directory; empty means [`LETS_ENCRYPT`].
+    pub directory: String,
+    /// PEM certificates that are trusted for the directory, beside the system's.
+    pub root: String,
+    /// Contact address of the account.
+    pub email: String,
+    /// Key ID for external account binding (RFC 8555, 7.3.4).
+    #[serde(rename = "EABKeyID")]
+    pub eab_id: String,
+    /// Name of the secret that has the MAC key for it, in base64url.
+    #[serde(rename = "EABSecret")]
+    pub eab_secret: String,
+}
+
+impl HttpSettings {
+    /// Returns the trusted proxies, each as an address and a prefix length.
+    pub fn trusted_ranges(&self) -> impl Iterator<Item = (IpAddr, u8)> {
+        self.trusted_proxies.iter().filter_map(|range| parse_range(range))
+    }
+
+    /// Refuses settings that cannot work.
+    pub fn check(&self) -> Result<(), String> {
+        if let Some(range) = self.trusted_proxies.iter().find(|range| parse_range(range).is_none()) {
+            return Err(format!("trusted proxy '{range}' is malformed: expected an address or a CIDR range"));
+        }
+        if self.proxy_protocol && self.trusted_proxies.is_empty() {
+            return Err("only trusted proxies may use the PROXY protocol: set --trusted-proxies too".to_owned());
+        }
+        self.acme.check()
+    }
+}
+
+impl AcmeSettings {
+    /// Returns the URL of the directory in use.
+    pub fn directory(&self) -> &str {
+        if self.directory.is_empty() { LETS_ENCRYPT } else { &self.directory }
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let is_word = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
+        let is_email = self.email.split_once('@').is_some_and(|(user, domain)| is_word(user) && is_word(domain));
+        let is_root = self.root.contains("-----BEGIN CERTIFICATE-----") && !self.root.contains("PRIVATE KEY");
+        if !self.directory().strip_prefix("https://").is_some_and(is_word) {
+            Err(format!("ACME directory '{}' is malformed: expected a URL that begins with https://", self.directory))
+        } else if !self.email.is_empty() && !is_email {
+            Err(format!("ACME contact '{}' is malformed: expected an email address", self.email))
+        } else if !self.root.is_empty() && !is_root {
+            Err("the ACME root is malformed: expected certificates in PEM format, and no key".to_owned())
+        } else if self.eab_id.is_empty() != self.eab_secret.is_empty() {
+            Err("external account binding is incomplete: set both --acme-eab-id and --acme-eab-secret".to_owned())
+        } else {
+            Ok(())
+        }
+    }
+}
+
+fn parse_range(text: &str) -> Option<(IpAddr, u8)> {
+    let mut parts = text.splitn(2, '/');
+    let address: IpAddr = parts.next()?.parse().ok()?;
+    let bits = if address.is_ipv4() { 32 } else { 128 };
+    let prefix = parts.next().map_or(Ok(bits), str::parse).ok()?;
+    (prefix <= bits).then_some((address, prefix))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_that_cannot_work_are_refused() {
+        let check = |json| serde_json::from_str::<HttpSettings>(json).unwrap().check();
+        assert_eq!(check(r#"{"TrustedProxies": ["192.0.2.1", "2001:db8::/64"], "ProxyProtocol": true}"#), Ok(()));
+        for (json, remedy) in [
+            (r#"{"TrustedProxies": ["192.0.2.0/33"]}"#, "expected an address"),
+            (r#"{"ProxyProtocol": true}"#, "set --trusted-proxies"),
+            (r#"{"ACME": {"Directory": "http://ca.test"}}"#, "begins with https://"),
+            (r#"{"ACME": {"Email": "me"}}"#, "expected an email address"),
+            (r#"{"ACME": {"Root": "root.pem"}}"#, "PEM format"),
+            (r#"{"ACME": {"EABKeyID": "1"}}"#, "set both"),
+        ] {
+            assert!(check(json).unwrap_err().contains(remedy), "{json}");
+        }
+    }
+}

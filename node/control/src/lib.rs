@@ -17,6 +17,7 @@ pub mod discovery;
 pub mod drain;
 pub mod findings;
 pub mod flows;
+pub mod http;
 pub mod images;
 pub mod lease;
 pub mod load_balancer;

@@ -109,7 +109,12 @@ fn add_routes(
 }
 
 /// Returns whether a slot is about to have a task that serves.
-fn expects_backend(slot: &Slot, on_loss: OnNodeLoss, store: &Store, health: &impl Fn(NodeId) -> Health) -> bool {
+pub(crate) fn expects_backend(
+    slot: &Slot,
+    on_loss: OnNodeLoss,
+    store: &Store,
+    health: &impl Fn(NodeId) -> Health,
+) -> bool {
     let starts = |task: &SlotTask| {
         task.node.is_some_and(|node| {
             let report = store.report(node, task.id);

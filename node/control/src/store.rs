@@ -28,6 +28,7 @@ mod read;
 mod sync;
 #[cfg(test)]
 mod tests;
+mod tls;
 mod tombstones;
 
 pub use acceptance::{RecordError, authorize, check};

@@ -442,6 +442,7 @@ impl Sim {
                 Action::Send { .. }
                 | Action::Adopt { .. }
                 | Action::Routes { .. }
+                | Action::HttpRoutes(_)
                 | Action::Overlay(_)
                 | Action::OpenNetworks(_)
                 | Action::Reseal { .. }

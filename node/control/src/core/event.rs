@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_protocol::catalog::HistoryReport;
@@ -14,6 +15,7 @@ use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{Key, Level, NodeId, ObjectId, ServiceId, TaskId};
 
+use crate::http::table::HttpTable;
 use crate::lease;
 use crate::overlay::Attachment;
 use crate::overlay::standalone::Standalone;
@@ -231,6 +233,8 @@ pub enum Action {
         /// Ports that tasks publish on this node only.
         host: BTreeMap<PublishedPort, SocketAddr>,
     },
+    /// Serve HTTP routes according to this table. It replaces the previous one.
+    HttpRoutes(Arc<HttpTable>),
     /// Keep connections to these nodes and to no others. This replaces the previous list.
     Peers {
         /// All members except this node, with their last known addresses.

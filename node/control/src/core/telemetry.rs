@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use shoal_protocol::lease::LeaseId;
+use shoal_protocol::tls::TLS_TAG;
 use shoal_protocol::{Key, NodeId, ServiceId};
 
 use crate::lease::Renewals;
@@ -107,6 +108,7 @@ impl ChangeFeed {
     /// Notes a change, as seen by the node `me`.
     pub(super) fn record(&mut self, key: Key, me: NodeId) {
         match key {
+            Key::Other { tag: TLS_TAG, .. } => {}
             Key::Slot(..) | Key::Requests(_) | Key::Lineage | Key::Shares(_) | Key::Demand(_) | Key::Other { .. } => {
                 return;
             }

@@ -15,6 +15,7 @@ use shoal_sim::workload::{self, Report};
 use shoal_sim::{BROKEN_IMAGE, CRASHING_IMAGE, Counts, JOB_IMAGE, Options, Sim};
 use shoal_sim::{outage, upgrades};
 
+mod acme;
 mod clocks;
 mod managers;
 mod recovery;

@@ -23,6 +23,7 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
         | Write::UpdateCluster { .. }
         | Write::UpdateObject { .. }
         | Write::ResealSecret { .. }
+        | Write::UpdateTls { .. }
         | Write::ResealCredentials { .. }
         | Write::DrainForShutdown { .. }
         | Write::RemoveService { .. }

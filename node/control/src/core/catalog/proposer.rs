@@ -359,6 +359,8 @@ impl Proposer {
                 Err(error) => tracing::error!(%error, "failed to encode the address shares of the networks"),
             }
         }
+        // The key of a certificate may have been written again since its removal.
+        self.collectable.retain(|key| replica.store().is_removed(key));
         if self.collectable.is_empty() {
             return false;
         }

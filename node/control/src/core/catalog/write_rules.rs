@@ -13,6 +13,7 @@ use shoal_protocol::write::{CredentialsChange, Write, WriteError, Written};
 use shoal_protocol::{Key, NodeId, ServiceId, WallTime};
 
 use crate::drain::{self, DrainRequest};
+use crate::http::conflicts;
 use crate::store::Store;
 use crate::{allocator, lease};
 
@@ -21,6 +22,7 @@ pub(super) mod level;
 mod objects;
 #[cfg(test)]
 mod tests;
+mod tls;
 mod updates;
 
 pub use objects::{DATA_BYTES_TOTAL_MAX, OBJECTS_MAX};
@@ -54,6 +56,11 @@ impl PlannedWrite {
             cluster.keys.insert(node, Vec::new());
             self.changes.push((Key::Cluster, Some(Value::Cluster(cluster))));
         }
+        self
+    }
+
+    fn with_warnings(mut self, warnings: Vec<String>) -> Self {
+        self.written.warnings.extend(warnings);
         self
     }
 
@@ -105,6 +112,7 @@ pub fn plan_write(
         }
         Write::ResealSecret { id, key_generation, data } => objects::reseal(*id, *key_generation, data, store),
         Write::UpdateObject { kind, id, version, spec } => objects::update(*kind, *id, *version, spec, store, at),
+        Write::UpdateTls { changes } => tls::update(changes, store, at),
         Write::RemoveObject { kind, id } => objects::remove(*kind, *id, store),
         Write::RaiseLevel { to } => level::raise(*to, store, at),
     }
@@ -151,6 +159,7 @@ fn create_service(
         return Err(WriteError::Precondition(format!("the cluster has {SERVICES_MAX} services, which is the limit")));
     }
     objects::check_used(&spec, store)?;
+    let warnings = conflicts::check_service(id, &spec, store)?;
     let ports = allocate_ports(id, &spec, &[], store)?;
     let service = ServiceObject {
         index: at.index,
@@ -164,7 +173,7 @@ fn create_service(
         previous_credentials: None,
         update: None,
     };
-    Ok(PlannedWrite::one(Key::Service(id), Some(Value::Service(service)), at.index))
+    Ok(PlannedWrite::one(Key::Service(id), Some(Value::Service(service)), at.index).with_warnings(warnings))
 }
 
 fn update_service(
@@ -202,6 +211,7 @@ fn update_service(
     let credentials = if rollback { &CredentialsChange::Previous } else { credentials };
     let credentials = credentials::changed(id, current, credentials)?;
     objects::check_used(&spec, store)?;
+    let warnings = conflicts::check_service(id, &spec, store)?;
     let ports = allocate_ports(id, &spec, &current.ports, store)?;
     let History { previous_spec, previous_credentials, rolled_back, update } =
         updates::history(id, current, &spec, rollback, store);
@@ -218,7 +228,7 @@ fn update_service(
         previous_credentials,
         update,
     };
-    Ok(PlannedWrite::one(Key::Service(id), Some(Value::Service(service)), index))
+    Ok(PlannedWrite::one(Key::Service(id), Some(Value::Service(service)), index).with_warnings(warnings))
 }
 
 fn allocate_ports(
@@ -279,6 +289,7 @@ fn update_node(
     if current.index != version {
         return Err(WriteError::OutOfSequence);
     }
+    conflicts::check_node(id, &spec, store)?;
     let is_demoted =
         store.node_spec(id).is_some_and(|before| (before.role, spec.role) == (Role::Manager, Role::Worker));
     if is_demoted {

@@ -1,5 +1,6 @@
 //! Tells the parts which records of the replicated state have changed.
 
+use shoal_protocol::tls::TLS_TAG;
 use shoal_protocol::value::Value;
 use shoal_protocol::{Key, Level, Now};
 
@@ -15,6 +16,9 @@ impl Control {
         for key in &changed {
             self.outbox.telemetry.changes.record(*key, self.me);
             self.mark_dependents_on(*key);
+            if let Key::Cluster | Key::LEVEL | Key::Node(_) | Key::Object(..) | Key::Other { tag: TLS_TAG, .. } = *key {
+                self.traffic.mark_http_stale();
+            }
             if key.status_of().is_some_and(|node| node != self.me) {
                 self.relay.mark_status(*key);
             }

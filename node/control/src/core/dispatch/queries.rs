@@ -8,7 +8,7 @@ use shoal_protocol::lease::LeaseId;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::WriteError;
-use shoal_protocol::{NodeId, Now, TaskId, Time};
+use shoal_protocol::{NodeId, Now, TaskId, Time, WallTime};
 
 use crate::core::membership::nodes::Nodes;
 use crate::core::membership::roles::Roles;
@@ -85,6 +85,14 @@ impl Control {
     /// Returns the epoch of a lease if this node holds it and has caught up, so that it may write under the lease.
     pub fn writable_epoch(&self, lease: LeaseId, now: Time) -> Option<u64> {
         self.leadership.writable_epoch(lease, self.replica.store(), now)
+    }
+
+    /// Returns the median of the voters' clocks, which a minority of wrong ones does not move.
+    pub fn cluster_time(&self, now: Now) -> WallTime {
+        let mut times =
+            Vec::from_iter(self.leases().voters().members.iter().map(|it| self.clocks.time_of(*it, now.wall)));
+        times.sort();
+        times.get(times.len() / 2).copied().unwrap_or(now.wall)
     }
 
     /// Returns the position up to which this node has every write of the catalog.

@@ -94,7 +94,8 @@ impl Control {
         self.throttle.delay_after_scan(store.len(), now.time);
         let overlay = self.traffic.update_overlay(store, &self.nodes, &self.tasks, now);
         let routes = self.traffic.update_routes(store, &self.nodes);
-        overlay.into_iter().chain(routes).for_each(|action| self.outbox.push(action));
+        let http = self.traffic.update_http(store, &self.nodes);
+        overlay.into_iter().chain(routes).chain(http).for_each(|action| self.outbox.push(action));
         self.topology.update_links(store, &self.nodes, self.leadership.voters(), &mut self.outbox);
     }
 

@@ -8,6 +8,7 @@ use shoal_protocol::{Key, NodeId, Now, ObjectId, ServiceId, TaskId, TaskState, T
 
 use super::attachments::{Attached, Attachments};
 use crate::core::boot::Boot;
+use crate::http::declared::routes_of;
 use crate::overlay::standalone::Standalone;
 use crate::overlay::{self, Attachment};
 use crate::store::Store;
@@ -191,7 +192,7 @@ fn annotations(store: &Store, service: ServiceId, index: u64) -> Result<ServiceA
 }
 
 /// Removes the delays before a task of the node `me` stops if no other task of its service is there to get connections.
-/// Waiting would only lengthen the outage.
+/// Waiting would only lengthen the outage. Requests on HTTP routes always get time to finish.
 ///
 /// A replacement may be running before its report arrives here, so another task counts unless it is known to have
 /// exited.
@@ -211,7 +212,12 @@ pub(crate) fn skip_drain_if_last(
             !is_lost && store.report(node, other.id).is_none_or(|report| report.state <= TaskState::Running)
         })
     });
-    DriverCall::Stop { task, grace, pre_stop: if has_others { pre_stop } else { PreStop::default() } }
+    let mut pre_stop = if has_others { pre_stop } else { PreStop::default() };
+    // A front door closes its idle connections, so the others carry requests. New ones wait for the next task.
+    if service.and_then(|service| store.service_spec(service)).is_some_and(|spec| !routes_of(spec, store).is_empty()) {
+        pre_stop.drain = if has_others { grace } else { grace.min(plan::DRAIN_MAX) };
+    }
+    DriverCall::Stop { task, grace, pre_stop }
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_protocol::spec::{PublishMode, PublishedPort};
@@ -10,6 +11,7 @@ use shoal_protocol::{NodeId, Now, TaskState, Time};
 use super::tasks::Tasks;
 use crate::core::event::Action;
 use crate::core::membership::nodes::Nodes;
+use crate::http::table::{HttpTable, http_table};
 use crate::overlay;
 use crate::routes::{self, RouteTable};
 use crate::store::Store;
@@ -26,6 +28,8 @@ pub(crate) struct Traffic {
     ingress: RouteTable,
     host: BTreeMap<PublishedPort, SocketAddr>,
     overlay: Option<overlay::Plan>,
+    http: Option<Arc<HttpTable>>,
+    is_http_stale: bool,
     are_routes_stale: bool,
     /// Like `are_routes_stale`, but the update of the overlay networks may have to wait.
     is_overlay_stale: bool,
@@ -42,6 +46,8 @@ impl Traffic {
             ingress: RouteTable::new(),
             host: BTreeMap::new(),
             overlay: None,
+            http: None,
+            is_http_stale: true,
             are_routes_stale: true,
             is_overlay_stale: true,
         }
@@ -49,13 +55,19 @@ impl Traffic {
 
     /// Notes that records, the health of a node or the addresses of containers have changed.
     pub(crate) fn mark_stale(&mut self) {
+        self.is_http_stale = true;
         self.are_routes_stale = true;
         self.is_overlay_stale = true;
     }
 
+    /// Notes that certificates, the cluster's settings or the labels of nodes have changed.
+    pub(crate) fn mark_http_stale(&mut self) {
+        self.is_http_stale = true;
+    }
+
     /// Returns whether a table may be out of date.
     pub(crate) fn is_stale(&self) -> bool {
-        self.are_routes_stale || self.is_overlay_stale
+        self.is_http_stale || self.are_routes_stale || self.is_overlay_stale
     }
 
     /// Updates the plan for this node's part of the overlay networks. Returns it if it changed.
@@ -96,6 +108,15 @@ impl Traffic {
         self.ingress.clone_from(&ingress);
         self.host.clone_from(&host);
         Some(Action::Routes { ingress, host })
+    }
+
+    /// Updates the HTTP routes. Returns them the first time, and if they changed.
+    pub(crate) fn update_http(&mut self, store: &Store, nodes: &Nodes) -> Option<Action> {
+        if !std::mem::take(&mut self.is_http_stale) {
+            return None;
+        }
+        let table = http_table(store, self.me, |node| nodes.health(node));
+        (self.http.as_deref() != Some(&table)).then(|| Action::HttpRoutes(self.http.insert(Arc::new(table)).clone()))
     }
 
     /// Returns the ports that tasks publish on this node only, if shoal forwards them instead of the engine.

@@ -8,6 +8,7 @@ use std::net::Ipv4Addr;
 
 use shoal_protocol::codec;
 use shoal_protocol::docker_api::KnownError;
+use shoal_protocol::http::labels;
 use shoal_protocol::object::network::{self, Block, NetworkSpec, NetworkState};
 use shoal_protocol::object::{self, FileSpec, Kind, Object, ObjectHead, SEAL_BYTES};
 use shoal_protocol::settings::ClusterSettings;
@@ -223,8 +224,9 @@ pub(super) fn remove(kind: Kind, id: ObjectId, store: &Store) -> Result<PlannedW
     if let Some((flag, _)) = settings.secrets().find(|(_, used)| *used == name) {
         return Err(WriteError::Invalid(format!("secret '{name}' is in use by the cluster's setting {flag}")));
     }
-    let users: Vec<&str> =
-        store.services().filter(|(_, _, spec)| uses(spec, kind, id)).map(|(_, _, spec)| spec.name.as_str()).collect();
+    let is_for_tls = |spec: &ServiceSpec| kind == Kind::Secret && labels::secrets(&spec.labels).any(|it| it == name);
+    let users = store.services().filter(|(_, _, spec)| uses(spec, kind, id) || is_for_tls(spec));
+    let users: Vec<&str> = users.map(|(_, _, spec)| spec.name.as_str()).collect();
     if users.is_empty() {
         return Ok(PlannedWrite::one(key, None, 0));
     }

@@ -29,7 +29,7 @@ fn carry_out_without(down: &[NodeId], store: &mut Store, write: &Write) -> Resul
 }
 
 /// Returns the state of a cluster with default settings and two managers.
-fn cluster() -> Store {
+pub(super) fn cluster() -> Store {
     let mut store = Store::new();
     let cluster = ClusterObject::first(ClusterId(1), ONE, String::new(), Vec::new(), WallTime(0));
     store.put(Key::Cluster, Stamp::default(), ONE, Some(&Value::Cluster(cluster))).unwrap();

@@ -1,0 +1,17 @@
+//! The decisions for HTTP routes and their certificates.
+//!
+//! | module | decides |
+//! | --- | --- |
+//! | [`declared`] | which routes, certificates and front doors the specs ask for |
+//! | [`conflicts`] | whether the catalog accepts a service's routes |
+//! | [`table`] | what one node serves |
+//! | [`acme`] | the next request to the CA |
+//! | [`maintenance`] | the work on certificates that needs no CA |
+//! | [`status`] | what users are told |
+
+pub mod acme;
+pub mod conflicts;
+pub mod declared;
+pub mod maintenance;
+pub mod status;
+pub mod table;

@@ -1,0 +1,101 @@
+//! The requests that the ACME machine has its shell make, and their results.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use shoal_protocol::http::AcmeSettings;
+use shoal_protocol::tls::{Certificate, Order, Registration};
+use shoal_protocol::{Key, WallTime};
+
+/// An operation with all that the shell needs for it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Call {
+    /// The CA to call.
+    pub settings: AcmeSettings,
+    /// The cluster's account there, if it has one.
+    pub registration: Option<Registration>,
+    /// The record that the operation is for, to which its private keys are tied.
+    pub record: Key,
+    /// The host name; empty if the operation is for the account.
+    pub host: String,
+    /// What to do.
+    pub operation: Operation,
+}
+
+/// A request to the CA. Sections are those of RFC 8555.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Operation {
+    /// Reads the directory for its `Date` header.
+    ReadClock,
+    /// Creates an account (7.3).
+    Register,
+    /// Changes the account's contact address (7.3.2).
+    UpdateContact,
+    /// Fetches a made-up challenge from each address of the name. The CA takes no part.
+    SelfCheck,
+    /// Creates a private key and an order (7.4), which replaces the certificate with this chain (RFC 9773).
+    NewOrder(Option<String>),
+    /// Reads the state of an order, and its certificate if it has one.
+    Poll(Order),
+    /// Asks the CA to validate the order's HTTP-01 challenge (7.5.1).
+    Validate(Order),
+    /// Sends the certificate signing request (7.4).
+    Finalize(Order),
+    /// Asks when to renew the certificate with this chain (RFC 9773).
+    RenewalInfo(String),
+    /// Revokes the certificate with this chain (7.6).
+    Revoke(String),
+}
+
+/// The result of an operation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Reply {
+    /// The time by the CA's clock.
+    Clock(WallTime),
+    /// The account, new or updated.
+    Registered(Registration),
+    /// The outcome of the self-check.
+    Checked(Result<(), Unreachable>),
+    /// A new order.
+    Ordered(Order),
+    /// The order waits for [`Operation::Validate`].
+    Pending,
+    /// The order waits for [`Operation::Finalize`].
+    Ready,
+    /// The CA works on the order. The value is its `Retry-After`.
+    Processing(Option<Duration>),
+    /// The order's certificate.
+    Issued(Certificate),
+    /// The window in which the CA suggests to renew.
+    RenewalWindow {
+        /// Start of the window.
+        start: WallTime,
+        /// End of the window.
+        end: WallTime,
+        /// Time after which to ask again.
+        retry_after: Option<Duration>,
+    },
+    /// The certificate is revoked.
+    Revoked,
+}
+
+/// Why a name does not lead to a front door.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Unreachable {
+    /// The name has no address.
+    Unresolved,
+    /// This address of the name gave no answer or a wrong one.
+    Address(IpAddr, String),
+}
+
+/// A failed operation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Failure {
+    /// The type of the CA's problem document without its namespace, such as `caa` (6.7); `None` if there was no verdict
+    /// and the same request may succeed later.
+    pub problem: Option<String>,
+    /// The cause, for people.
+    pub detail: String,
+    /// The CA's `Retry-After`.
+    pub retry_after: Option<Duration>,
+}

@@ -1,0 +1,203 @@
+//! Applies the result of one ACME operation to the records of the account and the site.
+
+use std::time::Duration;
+
+use shoal_protocol::WallTime;
+use shoal_protocol::tls::{Account, Backoff, Site};
+
+use super::call::{Failure, Operation, Reply, Unreachable};
+use super::diagnosis;
+use super::limits::{self, DAY, HOUR, Usage, VALIDATION_TIMEOUT, WEEK};
+use crate::backoff;
+use crate::store::Store;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Bounds on the pause after the CA refused a name or the account.
+const AFTER_REFUSAL: (Duration, Duration) = (MINUTE, DAY);
+/// Bounds on the pause after the CA gave no verdict.
+const AFTER_OUTAGE: (Duration, Duration) = (Duration::from_secs(1), MINUTE.saturating_mul(15));
+/// Added to each `Retry-After`, since the CA's clock is only known to the second.
+const CLOCK_ERROR: Duration = Duration::from_secs(2);
+/// Time for which a failing self-check holds an order back. Behind NAT the CA may reach what the cluster does not.
+const SELF_CHECK_PATIENCE: Duration = MINUTE;
+/// Time until the renewal window is read again if the CA does not say.
+const RENEWAL_INFO_INTERVAL: Duration = HOUR.saturating_mul(6);
+
+/// What follows an operation, once the changed records are stored.
+#[derive(Debug)]
+pub(super) enum Next {
+    /// Whatever the records call for.
+    Continue,
+    /// This operation, at once.
+    Call(Operation),
+    /// The same after a growing pause, which is at least this long.
+    Poll(Duration),
+    /// The same after this time, while orders go on.
+    AskAgain(Duration),
+    /// The directory is read after this time, so that no order is spent on a CA that is down.
+    Reconnect(Duration),
+}
+
+/// The records that an operation changes.
+pub(super) struct Transition<'a> {
+    pub(super) account: Account,
+    pub(super) site: Site,
+    pub(super) store: &'a Store,
+    /// The time by the CA's clock.
+    pub(super) now: WallTime,
+    /// Number of calls in a row before this one that found nothing new.
+    pub(super) polls: u32,
+}
+
+impl Transition<'_> {
+    pub(super) fn apply(&mut self, operation: &Operation, reply: Result<Reply, Failure>) -> Next {
+        let reply = match reply {
+            Ok(reply) => reply,
+            Err(failure) => return self.fail(operation, &failure),
+        };
+        if matches!(reply, Reply::Registered(_) | Reply::Ordered(_) | Reply::Issued(_) | Reply::Revoked) {
+            self.account.backoff = Backoff::default();
+        }
+        match reply {
+            Reply::Clock(_) => self.account.unreachable.clear(),
+            Reply::Registered(registration) => self.account.registration = Some(registration),
+            Reply::Checked(outcome) => return self.order_if_allowed(outcome),
+            Reply::Ordered(order) => self.site.order = Some(order),
+            Reply::Pending if self.order_age() >= VALIDATION_TIMEOUT => self.site.order = None,
+            Reply::Pending => {
+                return self.site.order.clone().map(Operation::Validate).map_or(Next::Continue, Next::Call);
+            }
+            Reply::Ready => return self.finalize(),
+            Reply::Processing(_) if self.order_age() >= DAY => {
+                self.refuse_site("the CA did not finish the order in a day; wait, or use another CA".to_owned());
+            }
+            Reply::Processing(retry_after) => return Next::Poll(retry_after.unwrap_or_default().min(DAY)),
+            Reply::Issued(certificate) => self.site.install(certificate),
+            Reply::RenewalWindow { start, end, retry_after } => {
+                self.schedule_renewal(start, end);
+                return Next::AskAgain(retry_after.unwrap_or(RENEWAL_INFO_INTERVAL).clamp(MINUTE, DAY));
+            }
+            Reply::Revoked => self.site.revoke = None,
+        }
+        Next::Continue
+    }
+
+    fn order_if_allowed(&mut self, self_check: Result<(), Unreachable>) -> Next {
+        let site = &mut self.site;
+        match self_check {
+            Ok(()) if site.unreachable.is_some() => {
+                site.unreachable = None;
+                site.backoff.until = WallTime(0);
+            }
+            Ok(()) => {}
+            // The front doors may not have heard of the route or the account yet.
+            Err(_) if self.polls == 0 => return Next::Poll(Duration::ZERO),
+            Err(cause) => {
+                let (_, text) = site.unreachable.get_or_insert((self.now, String::new()));
+                *text = diagnosis::of_self_check(&site.host, &cause, self.store);
+            }
+        }
+        let held_until = site.unreachable.as_ref().map_or(self.now, |(since, _)| *since + SELF_CHECK_PATIENCE);
+        let (allowed_at, _) = Usage::new(self.store, &self.account.directory).next_order(site);
+        if self.now < allowed_at.max(held_until).max(site.backoff.until) {
+            return Next::Poll(Duration::ZERO);
+        }
+        // A CA lets only one order replace a certificate, so later attempts do not name it.
+        let is_first = site.ordered.last() <= site.issued.last() && site.backoff.failures == 0;
+        limits::record(&mut site.ordered, self.now);
+        Next::Call(Operation::NewOrder(site.certificate.as_ref().filter(|_| is_first).map(|it| it.chain.clone())))
+    }
+
+    fn finalize(&mut self) -> Next {
+        let Some(order) = &mut self.site.order else { return Next::Continue };
+        // An order that is still ready was not finalized at the time that was stored for it.
+        if std::mem::replace(&mut order.is_counted, true) {
+            self.site.issued.pop();
+        }
+        limits::record(&mut self.site.issued, self.now);
+        Next::Call(Operation::Finalize(order.clone()))
+    }
+
+    /// Chooses a time in the CA's window. The certificate's ID stands in for chance, so all holders choose the same.
+    fn schedule_renewal(&mut self, start: WallTime, end: WallTime) {
+        let Some(certificate) = self.site.certificate.as_ref().filter(|_| start < end) else { return };
+        let chosen = WallTime(start.0 + certificate.id as u64 % (end.0 - start.0));
+        self.site.renew_at = chosen.min(certificate.not_before + certificate.lifetime() / 8 * 7);
+    }
+
+    fn fail(&mut self, operation: &Operation, failure: &Failure) -> Next {
+        let error = diagnosis::of_failure(failure);
+        let retry_after = failure.retry_after.map(|pause| pause.min(WEEK) + CLOCK_ERROR);
+        let asked = retry_after.unwrap_or_default();
+        match (operation, failure.problem.as_deref()) {
+            (Operation::ReadClock, _) => {
+                self.account.unreachable = error;
+                return Next::Poll(asked);
+            }
+            (Operation::RenewalInfo(_) | Operation::UpdateContact, _) => {
+                return Next::AskAgain(RENEWAL_INFO_INTERVAL.max(asked));
+            }
+            (_, None) => {
+                if self.order_age() >= DAY {
+                    self.site.order = None;
+                }
+                self.account.backoff.retry_after = self.now + asked;
+                return Next::Reconnect(back_off(&mut self.account.backoff, AFTER_OUTAGE, error, self.now).max(asked));
+            }
+            (Operation::Register, Some(_)) => {
+                self.account.registered.pop();
+                self.account.backoff.retry_after = self.now + asked;
+                back_off(&mut self.account.backoff, AFTER_REFUSAL, error, self.now);
+            }
+            (_, Some("accountDoesNotExist")) => {
+                self.account.registration = None;
+                self.site.order = None;
+            }
+            (_, Some("rateLimited")) => {
+                // The CA does not say which limit it means. Those of an account are short, and a long one of a name
+                // must not stop the renewal of others.
+                let pause = retry_after.unwrap_or(HOUR);
+                self.site.backoff.retry_after = self.now + pause;
+                self.site.backoff.error.clone_from(&error);
+                self.account.backoff.retry_after = self.now + pause.min(HOUR);
+                self.account.backoff.error = error;
+            }
+            (Operation::Revoke(_), Some("alreadyRevoked")) => self.site.revoke = None,
+            (Operation::Revoke(_), Some(_)) => {
+                self.site.revoke = None;
+                self.site.backoff.error = format!("failed to revoke the former certificate: {error}");
+            }
+            // A former holder may have moved the order on meanwhile. The next poll tells.
+            (Operation::Validate(_), Some("malformed")) | (Operation::Finalize(_), Some("orderNotReady")) => {
+                return Next::Poll(Duration::ZERO);
+            }
+            (Operation::Finalize(_), Some(_)) => {
+                self.site.issued.pop();
+                self.refuse_site(error);
+            }
+            (Operation::SelfCheck | Operation::NewOrder(_) | Operation::Poll(_) | Operation::Validate(_), Some(_)) => {
+                self.refuse_site(error);
+            }
+        }
+        Next::Continue
+    }
+
+    fn refuse_site(&mut self, error: String) {
+        self.site.order = None;
+        back_off(&mut self.site.backoff, AFTER_REFUSAL, error, self.now);
+    }
+
+    fn order_age(&self) -> Duration {
+        self.now.since(self.site.ordered.last().copied().unwrap_or_default())
+    }
+}
+
+/// Counts a failure, and returns the pause after it.
+fn back_off(backoff: &mut Backoff, (min, max): (Duration, Duration), error: String, now: WallTime) -> Duration {
+    let pause = backoff::exponential(min, max, backoff.failures);
+    backoff.failures = backoff.failures.saturating_add(1);
+    backoff.until = now + pause;
+    backoff.error = error;
+    pause
+}

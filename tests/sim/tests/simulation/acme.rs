@@ -1,0 +1,253 @@
+//! The ACME machine on a simulated cluster, against a model CA that counts.
+//!
+//! The test plays the daemon's shell. While the machine waits, its clock and the CA's jump ahead and the cluster's does
+//! not, so that months take no longer than their writes.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use serde_json::json;
+use shoal_control::findings::Findings;
+use shoal_control::http::acme::{Acme, Step};
+use shoal_control::http::status;
+use shoal_control::store::Store;
+use shoal_control::view::Health;
+use shoal_protocol::http::RouteStatus;
+use shoal_protocol::lease::LeaseId;
+use shoal_protocol::value::ClusterObject;
+use shoal_protocol::write::Write;
+use shoal_protocol::{ServiceId, WallTime};
+use shoal_sim::{Options, Sim};
+
+use crate::holder_of;
+
+mod model_ca;
+
+use model_ca::{DAY, HOUR, ModelCa};
+
+const WAIT: Duration = Duration::from_secs(60);
+const NAME: &str = "www.a.test";
+
+struct World {
+    sim: Sim,
+    ca: ModelCa,
+    holder: usize,
+    machine: Acme,
+    /// The manager that is down. It returns when the next one is killed.
+    down: Option<usize>,
+    skipped: Duration,
+    /// Number of points that were passed at which a holder can die, and those at which it does.
+    points: usize,
+    fatal: BTreeSet<usize>,
+}
+
+impl World {
+    fn new(seed: u64, names: &str) -> Self {
+        let mut sim = Sim::new(Options::new(seed, 3));
+        // One clock is a year ahead and one a month behind.
+        sim.set_time_of_day(0, 24 * 365);
+        sim.set_time_of_day(1, -24 * 30);
+        let mut world = Self {
+            sim,
+            ca: ModelCa::default(),
+            holder: 0,
+            machine: Acme::default(),
+            down: None,
+            skipped: Duration::ZERO,
+            points: 0,
+            fatal: BTreeSet::new(),
+        };
+        world.find_holder();
+        let shown = json!({"HTTP": {"ACME": {"Directory": "https://model.letsencrypt.test"}}}).to_string();
+        let cluster = Box::new(ClusterObject { shown, ..world.store().cluster().expect("it is formed").clone() });
+        assert!(world.write(Write::UpdateCluster { cluster }));
+        let mut spec = shoal_sim::spec("web", 1, 0);
+        spec["Labels"] = json!({"shoal.http.80": names});
+        assert!(world.write(Write::CreateService { id: ServiceId(1), spec: spec.to_string(), credentials: None }));
+        world
+    }
+
+    fn store(&self) -> &Store {
+        self.sim.hosts()[self.holder].control().expect("the holder runs").store()
+    }
+
+    fn now(&self) -> WallTime {
+        self.sim.now().wall + self.skipped
+    }
+
+    fn routes(&self) -> Vec<RouteStatus> {
+        status::check(self.store(), |_| Health::Alive, self.now(), &mut Findings::default())
+    }
+
+    fn write(&mut self, write: Write) -> bool {
+        let request = self.sim.request(self.holder, write);
+        assert!(self.sim.run_until(WAIT, |sim| sim.answer(request).is_some()), "a write got no answer");
+        self.sim.answer(request).is_some_and(Result::is_ok)
+    }
+
+    fn find_holder(&mut self) {
+        assert!(self.sim.run_until(WAIT, |sim| holder_of(sim, LeaseId::CATALOG).is_some()), "nobody took the lease");
+        self.holder = holder_of(&self.sim, LeaseId::CATALOG).expect("just seen");
+        self.machine = Acme::default();
+    }
+
+    fn kill_holder(&mut self) {
+        self.sim.crash(self.holder, false);
+        if let Some(down) = self.down.replace(self.holder) {
+            self.sim.start(down);
+        }
+        self.find_holder();
+    }
+
+    fn is_fatal_point(&mut self) -> bool {
+        self.points += 1;
+        self.fatal.contains(&self.points)
+    }
+
+    /// Runs the machine. A holder can die before any step, with a write in flight, and before it hears the CA's reply.
+    fn run_for(&mut self, duration: Duration) {
+        let end = self.now() + duration;
+        while self.now() < end {
+            let time = self.sim.now().time + self.skipped;
+            let mut machine = std::mem::take(&mut self.machine);
+            let step = machine.next_step(self.store(), time);
+            let dies = match step {
+                Step::Wait(pause) => {
+                    self.skipped += pause.min(end.since(self.now())).max(Duration::from_millis(1));
+                    false
+                }
+                Step::Write(_) | Step::Call(_) if self.is_fatal_point() => true,
+                Step::Write(write) if self.is_fatal_point() => {
+                    self.sim.request(self.holder, write);
+                    self.sim.run_for(Duration::from_millis(15));
+                    true
+                }
+                Step::Write(write) => {
+                    assert!(self.write(write), "the holder's write was refused");
+                    machine.handle_written();
+                    false
+                }
+                Step::Call(call) => {
+                    let reply = self.ca.answer(&call, self.now());
+                    machine.handle_reply(*call, reply, self.store(), time);
+                    self.is_fatal_point()
+                }
+            };
+            self.machine = machine;
+            if dies {
+                self.kill_holder();
+            }
+        }
+        assert!(self.sim.violations().is_empty(), "{:?}", self.sim.violations());
+    }
+}
+
+#[test]
+fn a_name_gets_one_certificate_at_whichever_step_the_holder_dies() {
+    let mut undisturbed = World::new(0, NAME);
+    undisturbed.run_for(HOUR);
+    assert_eq!((undisturbed.ca.orders.len(), undisturbed.ca.certificates.len()), (1, 1));
+    for point in 1..=undisturbed.points {
+        let mut world = World::new(point as u64, NAME);
+        world.fatal.insert(point);
+        world.run_for(HOUR);
+        assert!(world.down.is_some() && world.ca.orders.len() <= 2, "point {point}");
+        assert_eq!((world.ca.certificates.len(), world.routes()[0].days_left), (1, Some(89)), "point {point}");
+    }
+    println!("a holder died at each of {} points", undisturbed.points);
+}
+
+#[test]
+fn holders_that_die_again_and_again_get_one_certificate_for_each_name() {
+    for seed in 0..3 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut world = World::new(seed, "a.test,b.test,c.test");
+        world.fatal = (0..20).map(|_| random.random_range(1..200)).collect();
+        world.run_for(DAY);
+        assert_eq!(world.ca.certificates.len(), 3, "seed {seed}");
+        assert!(world.routes().iter().all(|route| route.days_left == Some(89)), "seed {seed}: {:?}", world.routes());
+    }
+}
+
+#[test]
+fn a_renewal_comes_at_two_thirds_and_a_refusal_keeps_the_old_certificate() {
+    let mut world = World::new(1, NAME);
+    world.run_for(DAY * 60 - HOUR);
+    assert_eq!(world.ca.orders.len(), 1);
+    world.ca.refusal = Some("caa");
+    for _ in 0..10 {
+        world.kill_holder();
+        world.run_for(DAY);
+    }
+    let route = &world.routes()[0];
+    assert!(route.days_left == Some(20) && route.problem.contains("CAA record"), "{route:?}");
+    assert!((10..=25).contains(&world.ca.orders.len()), "{} orders", world.ca.orders.len());
+    world.ca.refusal = None;
+    world.run_for(DAY + HOUR);
+    assert_eq!((world.ca.certificates.len(), &*world.routes()[0].problem), (2, ""));
+}
+
+#[test]
+fn a_renewal_follows_the_window_of_the_ca_but_not_beyond_its_limits() {
+    let mut world = World::new(2, NAME);
+    world.ca.window = Some(DAY * 10);
+    world.run_for(DAY * 10 - HOUR);
+    assert_eq!(world.ca.certificates.len(), 1);
+    world.run_for(HOUR * 3);
+    assert_eq!((world.ca.certificates.len(), world.ca.replacements), (2, 1));
+    world.ca.window = Some(Duration::ZERO);
+    world.run_for(DAY * 13);
+    assert_eq!(world.ca.certificates.len(), 9);
+    assert!(world.routes()[0].problem.contains("limit on certificates for the name"), "{:?}", world.routes());
+}
+
+#[test]
+fn a_successor_obeys_the_retry_after_that_the_last_holder_got() {
+    let mut world = World::new(3, NAME);
+    world.ca.limited_until = world.now() + DAY * 2 + HOUR;
+    for _ in 0..2 {
+        world.run_for(DAY);
+        world.kill_holder();
+    }
+    world.run_for(HOUR * 2);
+    assert_eq!((world.ca.limited_requests, world.ca.certificates.len()), (1, 1));
+}
+
+#[test]
+fn a_wrong_record_is_named_and_its_correction_is_noticed_within_minutes() {
+    let mut world = World::new(4, NAME);
+    world.ca.wrong_address = Some([192, 0, 2, 9].into());
+    world.ca.refusal = Some("connection");
+    world.run_for(DAY * 2);
+    let problem = &world.routes()[0].problem;
+    assert!(problem.starts_with("www.a.test resolves to 192.0.2.9, which is no node of this cluster"), "{problem}");
+    (world.ca.wrong_address, world.ca.refusal) = (None, None);
+    world.run_for(Duration::from_secs(150));
+    assert_eq!(world.routes()[0].days_left, Some(89));
+}
+
+#[test]
+fn a_name_behind_nat_gets_its_certificate_although_the_self_check_fails() {
+    let mut world = World::new(5, NAME);
+    world.ca.wrong_address = Some([192, 0, 2, 9].into());
+    world.run_for(Duration::from_secs(90));
+    assert_eq!((world.routes()[0].days_left, &*world.routes()[0].problem), (Some(89), ""));
+}
+
+#[test]
+fn hundreds_of_names_stay_within_the_limits_of_the_account_and_the_domain() {
+    let names =
+        (0..60).map(|number| format!("{number}.a.test")).chain((0..260).map(|number| format!("n{number}.test")));
+    let mut world = World::new(6, &Vec::from_iter(names).join(","));
+    world.ca.window = Some(DAY * 60);
+    world.run_for(HOUR);
+    assert_eq!(world.ca.certificates.len(), 250);
+    world.kill_holder();
+    world.run_for(HOUR * 3);
+    assert_eq!(world.ca.certificates.len(), 308);
+    world.skipped += DAY * 7;
+    world.run_for(HOUR);
+    assert_eq!((world.ca.orders.len(), world.ca.certificates.len()), (320, 320));
+}

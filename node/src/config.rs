@@ -74,6 +74,12 @@ pub struct Config {
         value_parser = clap::builder::BoolishValueParser::new())]
     pub image_sharing: bool,
 
+    /// Order certificates from Let's Encrypt unless the cluster names another CA; turn it off on test machines
+    #[arg(long, env = "SHOALD_LETS_ENCRYPT", value_name = "BOOL", default_value_t = true,
+        action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true",
+        value_parser = clap::builder::BoolishValueParser::new())]
+    pub lets_encrypt: bool,
+
     /// Address and port to serve /metrics on, without TLS or authentication
     #[arg(long, env = "SHOALD_METRICS_ADDR", value_name = "HOST:PORT", value_parser = metrics_addr)]
     pub metrics_addr: Option<SocketAddr>,

@@ -16,6 +16,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use shoal_control::flows::{FLOWS_MAX, Flows};
+use shoal_control::http::table::HttpTable;
 use shoal_control::quota::Limits;
 use shoal_control::routes::{Backend, Route, RouteTable};
 use shoal_network::fair_semaphore::FairSemaphore;
@@ -32,6 +33,7 @@ use tokio_util::sync::CancellationToken;
 mod datagrams;
 mod forward;
 mod forwarders;
+mod front_door;
 mod listener;
 pub mod metrics;
 mod permit;
@@ -42,6 +44,7 @@ pub mod tunnel;
 mod udp;
 
 pub use forwarders::Forwarders;
+pub use front_door::Certificates;
 
 use crate::connection_tracker::{Connection, ConnectionTracker};
 use metrics::IngressMetrics;
@@ -150,6 +153,7 @@ struct Shared {
     port_errors: watch::Sender<BTreeMap<PublishedPort, String>>,
     /// The result of the last attempt to open each port, until the port is closed.
     bind_results: watch::Sender<BTreeMap<PublishedPort, Result<(), String>>>,
+    certificates: watch::Sender<Certificates>,
 }
 
 /// The ports to listen on: the route table, the ports in host mode, and those of standalone containers.
@@ -170,6 +174,7 @@ pub struct Ingress;
 #[derive(Clone)]
 pub struct IngressHandle {
     desired: Arc<watch::Sender<DesiredPorts>>,
+    http: watch::Sender<Arc<HttpTable>>,
     shared: Arc<Shared>,
 }
 
@@ -193,12 +198,15 @@ impl Ingress {
             metrics: config.metrics.clone(),
             port_errors: watch::Sender::default(),
             bind_results: watch::Sender::default(),
+            certificates: watch::Sender::default(),
             tunnels,
             config,
         });
         let (desired, changes) = watch::channel(DesiredPorts::default());
         tokio::spawn(reconcile_ports(shared.clone(), changes));
-        IngressHandle { desired: Arc::new(desired), shared }
+        let (http, tables) = watch::channel(Arc::default());
+        tokio::spawn(front_door::run(shared.clone(), tables));
+        IngressHandle { desired: Arc::new(desired), http, shared }
     }
 }
 
@@ -234,8 +242,8 @@ impl IngressHandle {
         self.shared.metrics.clone()
     }
 
-    /// Serves a tunnel that another node opened. It only reaches tasks that run here and are behind a published port of
-    /// the present table, at exactly that port. It ends with its task, and when `gone` tells that the other node has
+    /// Serves a tunnel that another node opened. It only reaches tasks that run here and are behind a published port or
+    /// an HTTP route, at exactly that port. It ends with its task, and when `gone` tells that the other node has
     /// dropped it.
     pub async fn serve_tunnel(
         &self,
@@ -284,7 +292,9 @@ impl IngressHandle {
         }
         let desired = self.desired.borrow();
         let routes = desired.table.iter().filter(|(published, _)| published.transport == transport);
-        let mut backends = routes.filter_map(|(_, route)| route.backends.get(&task));
+        let http = self.http.borrow();
+        let upstreams = http.routes.iter().filter(|_| transport == Transport::Tcp).map(|(_, it)| &it.backends);
+        let mut backends = routes.map(|(_, route)| &route.backends).chain(upstreams).filter_map(|all| all.get(&task));
         let backend = backends.find(|backend| backend.node == self.shared.config.node && backend.port == port)?;
         Some(SocketAddr::new(backend.address, backend.port))
     }

@@ -3,6 +3,7 @@
 
 pub mod addresses;
 pub mod agent;
+pub mod certificates;
 pub mod config;
 pub mod connection_tracker;
 pub mod dedicated_runtime;

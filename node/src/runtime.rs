@@ -35,6 +35,7 @@ mod built_images;
 pub mod clock;
 pub mod command;
 mod driver_choice;
+mod https;
 mod image_gc;
 mod keys;
 mod layer_sources;

@@ -16,6 +16,7 @@ use shoal_containers::moves::Moves;
 use shoal_control::overlay::Attachment;
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
+use shoal_protocol::http::{HttpRoute, RenewRequest};
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::ClusterSettings;
 use shoal_protocol::spec::Availability;
@@ -189,6 +190,15 @@ pub trait LogsBackend {
 /// The operations behind `/shoal/*`, which Docker does not have.
 #[async_trait]
 pub trait ShoalBackend {
+    /// Checks the keys and chains in the secrets that these routes name.
+    async fn check_certificates(&self, routes: &[HttpRoute]) -> Result<(), ApiError>;
+
+    /// Returns the root of the private CA in PEM format; `None` until a route has needed it.
+    async fn private_root(&self) -> Result<Option<String>, ApiError>;
+
+    /// Makes keys for HTTPS due for their replacement.
+    async fn renew_certificates(&self, request: RenewRequest) -> Result<(), ApiError>;
+
     /// Lets the cluster continue from this manager's state alone. Fails while a majority of the voters answers. Returns
     /// the changes in that state that may never have been acknowledged.
     async fn recover(&self) -> Result<Vec<String>, ApiError>;

@@ -16,6 +16,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use shoal_protocol::TaskState;
+use shoal_protocol::http::RouteStatus;
 
 use self::docker_compat::DockerMetrics;
 use self::tasks::TaskMetrics;
@@ -52,6 +53,7 @@ pub struct Metrics {
     leases_held: Count,
     quarantined: Count,
     quorum: Count,
+    expiry: Family<[(&'static str, String); 1], Count>,
     usage: TaskMetrics,
     docker_compat: DockerMetrics,
 }
@@ -94,11 +96,26 @@ impl Metrics {
             quarantined.clone(),
         );
         registry.register("shoal_quorum", "1 if a majority of the voters answers, else 0", quorum.clone());
+        let expiry = Family::default();
+        let help = "Time at which the certificate of a host name expires, in seconds since 1970";
+        registry.register("shoal_http_certificate_expiry_timestamp_seconds", help, expiry.clone());
         let usage = TaskMetrics::default();
         registry.register_collector(Box::new(usage.clone()));
         let docker_compat = DockerMetrics::register(&mut registry);
         let registry = Mutex::new(registry);
-        Self { registry, requests, latency, nodes, tasks, leases_held, quarantined, quorum, usage, docker_compat }
+        Self {
+            registry,
+            requests,
+            latency,
+            nodes,
+            tasks,
+            leases_held,
+            quarantined,
+            quorum,
+            expiry,
+            usage,
+            docker_compat,
+        }
     }
 
     pub fn count_request(&self, method: &Method, status: StatusCode, took: Duration) {
@@ -119,7 +136,18 @@ impl Metrics {
         Ok(text)
     }
 
+    /// Replaces the expiry times of the routes' certificates.
+    pub fn set_routes(&self, routes: &[RouteStatus]) {
+        // Keeps another scrape from seeing the family while it is empty.
+        let _registry = self.registry.lock();
+        self.expiry.clear();
+        for (host, not_after) in routes.iter().filter_map(|route| Some((route.host.clone(), route.not_after?))) {
+            self.expiry.get_or_create(&[("host", host)]).set(not_after);
+        }
+    }
+
     fn set_status(&self, status: &StatusReport) {
+        self.set_routes(&status.routes);
         for state in NodeState::ALL {
             let count = status.nodes.iter().filter(|node| node.state == state).count() as u64;
             self.nodes.get_or_create(&StateLabels { state: state.name() }).set(count);

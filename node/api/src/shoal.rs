@@ -11,6 +11,7 @@ use crate::swarm::services::resolve_image;
 
 pub(crate) mod built_images;
 mod host_paths;
+mod http_routes;
 mod layers;
 pub(crate) mod network_check;
 pub(crate) mod page;
@@ -27,6 +28,9 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/page", get(page::show_contents))
         .route("/shoal/page/log/{id}", get(page::show_log))
         .route("/shoal/paths", get(host_paths::list))
+        .route("/shoal/routes", get(http_routes::list))
+        .route("/shoal/routes/ca", get(http_routes::private_root))
+        .route("/shoal/routes/renew", post(http_routes::renew))
         .route("/shoal/status", get(status::status))
         .route("/shoal/networks/check", get(network_check::check))
         .route("/shoal/stats", get(stats::list))

@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use serde::Serialize;
 use shoal_protocol::docker_api::VirtualIp;
+use shoal_protocol::http::RouteStatus;
 use shoal_protocol::object::network::INGRESS;
 use shoal_protocol::object::{Kind, ObjectHead};
 use shoal_protocol::record::SlotName;
@@ -318,6 +319,9 @@ pub struct StatusReport {
     pub notes: Vec<String>,
     /// Services that lack tasks. These are problems of their users, not of the cluster.
     pub services: Vec<UnderReplicatedService>,
+    /// The HTTP routes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<RouteStatus>,
     /// Number of records that this node cannot read.
     #[serde(skip)]
     pub quarantined: u64,

@@ -32,6 +32,7 @@ use shoal_control::renewal::Validity;
 use shoal_control::store::Store;
 use shoal_identity::{Backup, ManagerKey, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
+use shoal_protocol::http::{HttpRoute, RenewRequest};
 use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::object::{self, Sealed};
 use shoal_protocol::record::SlotName;
@@ -505,6 +506,18 @@ impl LogsBackend for FakeBackend {
 
 #[async_trait]
 impl ShoalBackend for FakeBackend {
+    async fn check_certificates(&self, _: &[HttpRoute]) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    async fn private_root(&self) -> Result<Option<String>, ApiError> {
+        Ok(None)
+    }
+
+    async fn renew_certificates(&self, _: RenewRequest) -> Result<(), ApiError> {
+        Err(ApiError::not_manager())
+    }
+
     async fn recover(&self) -> Result<Vec<String>, ApiError> {
         Err(ApiError::invalid("a majority answers"))
     }

@@ -3,7 +3,7 @@
 use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{KeyInit, XChaCha20Poly1305, XNonce};
 use shoal_protocol::object::SEAL_BYTES;
-use shoal_protocol::{ClusterId, ObjectId, ServiceId};
+use shoal_protocol::{ClusterId, Key, ObjectId, ServiceId};
 use zeroize::Zeroizing;
 
 use super::{IdentityError, ManagerKey, random};
@@ -38,6 +38,8 @@ pub enum Purpose {
     Secret(ObjectId),
     /// The registry credentials for a service's image.
     Credentials(ServiceId),
+    /// A private key in this record for HTTPS.
+    Tls(Key),
 }
 
 impl From<ObjectId> for Purpose {
@@ -49,8 +51,9 @@ impl From<ObjectId> for Purpose {
 impl Purpose {
     fn bytes(self, cluster: ClusterId) -> Vec<u8> {
         let (what, id) = match self {
-            Self::Secret(id) => ("shoal secret", id.0.to_le_bytes()),
-            Self::Credentials(id) => ("shoal registry credentials", id.0.to_le_bytes()),
+            Self::Secret(id) => ("shoal secret", id.0.to_le_bytes().to_vec()),
+            Self::Credentials(id) => ("shoal registry credentials", id.0.to_le_bytes().to_vec()),
+            Self::Tls(record) => ("shoal TLS key", record.canonical()),
         };
         [what.as_bytes(), &cluster.0.to_le_bytes(), &id].concat()
     }

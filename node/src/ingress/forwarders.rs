@@ -58,6 +58,11 @@ impl Forwarders {
         Self { forwarders: [Forwarder::new(Handle::current())].into() }
     }
 
+    /// Returns the runtimes of all forwarders.
+    pub(super) fn runtimes(&self) -> Vec<Handle> {
+        self.forwarders.iter().map(|forwarder| forwarder.runtime.clone()).collect()
+    }
+
     /// Returns the runtime that accepts the connections of a port.
     pub(super) fn acceptor(&self, port: u16) -> &Handle {
         &self.for_port(port).runtime

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::net::SocketFlags;
+use shoal_protocol::spec::PublishedPort;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::{TcpSocket, TcpStream};
@@ -45,28 +46,39 @@ pub(super) async fn listen(shared: Arc<Shared>, port: Arc<Port>, closing: Cancel
 
 /// Opens a port with `open`, and tries again while that fails.
 pub(super) async fn open_port<T>(shared: &Shared, port: &Port, open: fn(SocketAddr) -> io::Result<T>) -> T {
+    let on_attempt = |result| shared.bind_results.send_modify(|results| drop(results.insert(port.published, result)));
+    bind_with_retry(shared, port.published, port.address, open, on_attempt).await
+}
+
+/// Binds a socket, and reports the error in the node's status until that succeeds.
+pub(super) async fn bind_with_retry<T>(
+    shared: &Shared,
+    published: PublishedPort,
+    wanted: Option<IpAddr>,
+    open: fn(SocketAddr) -> io::Result<T>,
+    on_attempt: impl Fn(Result<(), String>),
+) -> T {
     let mut reported = false;
     loop {
-        let address = listen_address(shared.config.publish_addr, port.address);
-        let opened = address.and_then(|address| bind(address, port.published.number, open));
-        let result = opened.as_ref().map(drop).map_err(ToString::to_string);
-        shared.bind_results.send_modify(|results| drop(results.insert(port.published, result)));
+        let address = listen_address(shared.config.publish_addr, wanted);
+        let opened = address.and_then(|address| bind(address, published.number, open));
+        on_attempt(opened.as_ref().map(drop).map_err(ToString::to_string));
         match opened {
             Ok(opened) => {
-                info!(port = %port.published, "listening on published port");
-                shared.clear_port_error(port.published);
+                info!(port = %published, "listening on published port");
+                shared.clear_port_error(published);
                 return opened;
             }
             Err(error) => {
                 if !reported {
-                    warn!(port = %port.published, %error, "failed to open published port; trying again");
+                    warn!(port = %published, %error, "failed to open published port; trying again");
                 }
                 reported = true;
-                let text = match port.address {
+                let text = match wanted {
                     Some(address) => format!("{address}: {error}"),
                     None => error.to_string(),
                 };
-                shared.set_port_error(port.published, text);
+                shared.set_port_error(published, text);
                 tokio::time::sleep(BIND_RETRY_DELAY).await;
             }
         }
@@ -99,7 +111,7 @@ fn bind<T>(address: Option<IpAddr>, port: u16, open: fn(SocketAddr) -> io::Resul
 }
 
 /// Opens a listening socket that is not registered with a runtime yet.
-fn open(address: SocketAddr) -> io::Result<std::net::TcpListener> {
+pub(super) fn open(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,

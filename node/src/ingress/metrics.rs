@@ -103,6 +103,8 @@ impl PortMetrics {
 /// The metrics of a node's ingress since the daemon started.
 #[derive(Debug, Default)]
 pub struct IngressMetrics {
+    /// The metrics of HTTP routes, which are a collector of their own.
+    pub http: Arc<shoal_proxy::Metrics>,
     /// Counters of all ports together, including closed ones.
     pub all: Arc<Connections>,
     /// Connections that had to wait because the node forwards as many as it may.

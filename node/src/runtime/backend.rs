@@ -24,9 +24,11 @@ use shoal_containers::embedded::LazyStorage;
 use shoal_containers::moves::Moves;
 use shoal_control::core::{Control, Event};
 use shoal_control::findings::Findings;
+use shoal_control::http;
 use shoal_control::renewal::Validity;
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
+use shoal_protocol::http::{HttpRoute, RenewRequest};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
@@ -237,6 +239,9 @@ impl SnapshotBackend for NodeBackend {
             if let Some(message) = control.overdue_rotation(now.time) {
                 findings.problem("key-rotation", message);
             }
+            let health = |node| control.nodes().health(node);
+            let routes = http::status::check(control.store(), health, control.cluster_time(now), &mut findings);
+            let report = StatusReport { routes, ..report };
             report.with(findings)
         })
         .await
@@ -382,6 +387,23 @@ impl LogsBackend for NodeBackend {
 
 #[async_trait]
 impl ShoalBackend for NodeBackend {
+    async fn check_certificates(&self, routes: &[HttpRoute]) -> Result<(), ApiError> {
+        Ok(super::https::check_secrets(&self.event_loop, routes).await?)
+    }
+
+    async fn private_root(&self) -> Result<Option<String>, ApiError> {
+        self.read_control(|control, _| control.store().private_root().map(|root| root.chain.clone())).await
+    }
+
+    async fn renew_certificates(&self, request: RenewRequest) -> Result<(), ApiError> {
+        if let Some(write) =
+            self.read_control(move |control, _| http::maintenance::renew(&request, control.store())).await??
+        {
+            self.write(write).await?;
+        }
+        Ok(())
+    }
+
     async fn recover(&self) -> Result<Vec<String>, ApiError> {
         self.change(|reply| Command::Recover { reply }).await
     }

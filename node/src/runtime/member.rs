@@ -288,6 +288,7 @@ impl Member {
                 Action::Overlay(plan) => self.shells.overlay.apply(*plan),
                 Action::OpenNetworks(attachments) => self.open_networks(attachments),
                 Action::Routes { ingress, host } => self.ingress.apply(ingress, host),
+                Action::HttpRoutes(table) => self.ingress.apply_http(table),
                 Action::Peers { known, far, is_star, banned } => {
                     self.gossip.set_paused(is_star);
                     self.set_peers(known, far, banned);

@@ -215,6 +215,7 @@ impl Daemon {
     fn install_member(&mut self, mut member: Member, cluster: ClusterId, found: [Event; 2]) {
         let node = member.shells.node;
         found.into_iter().for_each(|event| member.handle(event));
+        super::https::spawn(&member, &self.event_loop, &self.config);
         standalone::watch(member.shells.driver.clone(), member.shells.events.clone());
         standalone::manage(&member.shells, &member.ingress, self.events.clone(), self.config.socket());
         tracing::info!(%node, %cluster, role = %member.membership.role(), "this node is a member");

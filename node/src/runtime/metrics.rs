@@ -38,6 +38,7 @@ impl ShellMetrics {
     pub(super) fn register(registry: &mut Registry, disk: &Disk, incarnation: u64) -> Self {
         let ingress = Arc::new(IngressMetrics::default());
         registry.register_collector(Box::new(ingress.clone()));
+        registry.register_collector(Box::new(ingress.http.clone()));
         disk.metrics().register(registry);
         Self {
             ingress,

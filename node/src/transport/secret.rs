@@ -11,7 +11,7 @@ use shoal_control::core::AccessError;
 use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::codec::FRAME_BYTES_MAX;
 use shoal_protocol::token::Role;
-use shoal_protocol::{NodeId, ObjectId, TaskId};
+use shoal_protocol::{Key, NodeId, ObjectId, TaskId};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
@@ -29,6 +29,8 @@ pub enum SecretKind {
     Secret(ObjectId),
     /// The registry credentials of the task's service. The answer is empty if it has none.
     Credentials,
+    /// The chain and private key of a site's certificate with this ID. A front door gets them without a task.
+    SiteKey(Key, u128),
 }
 
 /// A manager did not hand out a secret.

@@ -161,6 +161,8 @@ impl Node<'_> {
     fn command_on(self, port: u16) -> Result<Command> {
         let mut command = self.entered("shoald")?;
         command.args(self.arguments(port)?).current_dir(self.dir());
+        // No test orders a real certificate. Released daemons ignore the variable, but would refuse the flag.
+        command.env("SHOALD_LETS_ENCRYPT", "false");
         Ok(command)
     }
 

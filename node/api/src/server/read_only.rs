@@ -11,11 +11,13 @@ use crate::ApiError;
 /// segments.
 ///
 /// Secrets have names and labels here, and never data, as in the whole API. The tokens in `/swarm` are left out.
-const ALLOWED_PATHS: [&str; 40] = [
+const ALLOWED_PATHS: [&str; 42] = [
     "/",
     "/shoal/images",
     "/shoal/page",
     "/shoal/page/log/*",
+    "/shoal/routes",
+    "/shoal/routes/ca",
     "/shoal/stats",
     "/shoal/status",
     "/shoal/upgrade",

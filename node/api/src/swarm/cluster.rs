@@ -176,6 +176,9 @@ pub(crate) async fn update(
         require_level(snapshot.level, Level::DATA_RULES, "the cluster's rule for lost nodes")?;
     }
     let cluster = snapshot.cluster.ok_or_else(settings_missing)?;
+    if spec.http.is_some() {
+        require_level(snapshot.level, Level::HTTP_ROUTES, "a setting of routes")?;
+    }
     let requested = settings::apply(&spec, &cluster)?;
     let tokens = [(Role::Worker, query.rotate_worker_token), (Role::Manager, query.rotate_manager_token)];
     let change = ClusterUpdate {

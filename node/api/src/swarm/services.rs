@@ -178,6 +178,7 @@ impl Api {
             let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
             require_level(level, Level::EXTENDED_SETTINGS, setting)?;
         }
+        self.check_routes(&spec, before).await?;
         self.with_network_ids(spec.checked()?).await
     }
 }

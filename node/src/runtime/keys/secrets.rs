@@ -46,6 +46,7 @@ impl Member {
         match what {
             SecretKind::Secret(id) => self.secret_for(node, task, id),
             SecretKind::Credentials => self.credentials_for(node, task),
+            SecretKind::SiteKey(site, id) => self.site_key_for(node, site, id),
         }
     }
 
@@ -168,7 +169,7 @@ impl Member {
         Ok(decrypted.as_slice() == data)
     }
 
-    fn ensure_can_decrypt(&self) -> Result<(), WriteError> {
+    pub(in crate::runtime) fn ensure_can_decrypt(&self) -> Result<(), WriteError> {
         if self.can_decrypt() {
             return Ok(());
         }
@@ -179,7 +180,7 @@ impl Member {
         self.control.role() == Role::Manager && self.membership.manager_key.is_some()
     }
 
-    fn linked_managers(&self) -> Vec<NodeId> {
+    pub(in crate::runtime) fn linked_managers(&self) -> Vec<NodeId> {
         let peers = self.transport.peers().into_iter();
         peers.filter(|peer| self.control.roles().is_manager_by(peer.node, peer.granted)).map(|peer| peer.node).collect()
     }

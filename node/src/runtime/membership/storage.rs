@@ -107,6 +107,9 @@ impl Daemon {
         let batch = Batch { forget_cluster: true, identity: Some(Vec::new()), settings, ..Batch::default() };
         self.disk.write(batch).await?;
         let _ = std::fs::remove_file(self.config.data_dir.join("node-id"));
+        if let Err(error) = crate::certificates::key_cache::clear(&self.config.data_dir) {
+            tracing::error!(%error, "failed to remove the keys for HTTPS; delete site-keys in the data directory");
+        }
         Ok(())
     }
 }

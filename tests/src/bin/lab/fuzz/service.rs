@@ -15,6 +15,10 @@ pub fn service(name: &str, random: &mut StdRng) -> Value {
         "EndpointSpec": {"Mode": "vip", "Ports": [{"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 8099,
             "PublishMode": "ingress"}, {"Name": "u", "Protocol": "udp", "TargetPort": 53, "PublishMode": "host"}]}});
     leave_out(&mut service, &["UpdateConfig", "RollbackConfig", "EndpointSpec"], random);
+    if random.random_ratio(1, 4) {
+        service["Labels"] = json!({"shoal.http.80": format!("a.test/{name},*.b.test/{name}"),
+            "shoal.http.80.tls": "internal", "shoal.http.80.protocol": "h2c", "shoal.http.80.timeout": "1m"});
+    }
     let is_job = ["ReplicatedJob", "GlobalJob"].iter().any(|mode| service["Mode"][mode].is_object());
     if is_job && random.random_ratio(7, 8) {
         for part in ["UpdateConfig", "RollbackConfig"] {

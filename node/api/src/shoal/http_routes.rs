@@ -1,0 +1,45 @@
+//! `/shoal/routes`: the HTTP routes, and their certificates.
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use shoal_protocol::Level;
+use shoal_protocol::http::{RouteStatus, labels};
+use shoal_protocol::spec::ServiceSpec;
+
+use crate::server::query;
+use crate::swarm::require_level;
+use crate::{Api, ApiError, SnapshotQuery};
+
+/// `GET /shoal/routes`.
+pub(super) async fn list(State(api): State<Api>) -> Result<Json<Vec<RouteStatus>>, ApiError> {
+    Ok(Json(api.backend.status().await?.routes))
+}
+
+/// `GET /shoal/routes/ca`.
+pub(super) async fn private_root(State(api): State<Api>) -> Result<String, ApiError> {
+    let missing = "the cluster has no private CA yet; it is created for the first route with tls=internal";
+    api.backend.private_root().await?.ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, missing))
+}
+
+/// `POST /shoal/routes/renew`.
+pub(super) async fn renew(State(api): State<Api>, body: String) -> Result<StatusCode, ApiError> {
+    api.backend.renew_certificates(query::json_body(&body)?).await?;
+    Ok(StatusCode::ACCEPTED)
+}
+
+impl Api {
+    /// Checks what the holder of the catalog lease cannot: it may run an earlier version, and it opens no secrets.
+    pub(crate) async fn check_routes(&self, spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), ApiError> {
+        if before.is_some_and(|before| labels::of_routes(&before.labels).eq(labels::of_routes(&spec.labels))) {
+            return Ok(());
+        }
+        let routes = labels::parse(&spec.labels).map_err(ApiError::invalid)?;
+        if routes.is_empty() {
+            return Ok(());
+        }
+        let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
+        require_level(level, Level::HTTP_ROUTES, "an HTTP route")?;
+        self.backend.check_certificates(&routes).await
+    }
+}

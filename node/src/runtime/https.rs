@@ -1,0 +1,83 @@
+//! Connects the certificates of HTTP routes to the event loop. Three tasks run beside each membership: two on behalf of
+//! the holder of the catalog lease, and one that gets this node's keys.
+
+use shoal_control::core::AccessError;
+use shoal_control::http::table::authorize_key;
+use shoal_identity::Purpose;
+use shoal_protocol::http::{HttpRoute, TlsMode};
+use shoal_protocol::object::Sealed;
+use shoal_protocol::write::WriteError;
+use shoal_protocol::{Key, Kind, NodeId, ObjectId};
+use zeroize::Zeroizing;
+
+use super::clock;
+use super::command::LoopHandle;
+use super::member::Member;
+use crate::certificates::bundle::Bundle;
+use crate::certificates::keyring::Keyring;
+use crate::config::Config;
+
+mod issuance;
+mod site_keys;
+
+/// Starts the tasks. They end with the membership.
+pub(super) fn spawn(member: &Member, event_loop: &LoopHandle, config: &Config) {
+    let holder = || issuance::Holder { event_loop: event_loop.clone(), changes: member.shells.changed.subscribe() };
+    let keys = site_keys::Fetcher {
+        event_loop: event_loop.clone(),
+        transport: member.transport.clone(),
+        data_dir: config.data_dir.clone(),
+        tables: member.ingress.http_tables(),
+        served: member.ingress.certificates(),
+    };
+    let tasks = futures::future::join3(holder().order(config.lets_encrypt), holder().maintain(), keys.run());
+    let events = member.shells.events.clone();
+    tokio::spawn(async move {
+        tokio::select! {
+            biased;
+            () = events.closed() => {}
+            _ = tasks => {}
+        }
+    });
+}
+
+/// Checks the secrets from which these routes take their certificates.
+pub(super) async fn check_secrets(event_loop: &LoopHandle, routes: &[HttpRoute]) -> Result<(), WriteError> {
+    for routes in routes.chunk_by(|a, b| a.options.tls == b.options.tls) {
+        let TlsMode::Secret(name) = &routes[0].options.tls else { continue };
+        let wanted = name.clone();
+        let pem =
+            event_loop.read_member(move |member| member.secret_by_name(&wanted).map_err(WriteError::Invalid)).await?;
+        let checked = Bundle::parse(&pem).and_then(|bundle| {
+            bundle.check_chain(clock::now().wall)?;
+            routes.iter().try_for_each(|route| bundle.check_name(&route.host))
+        });
+        checked.map_err(|error| WriteError::Invalid(format!("failed to use secret {name} for TLS: {error}")))?;
+    }
+    Ok(())
+}
+
+impl Member {
+    /// Returns a site's chain and private key if the node may have them. The caller has authenticated `node`.
+    pub(super) fn site_key_for(&self, node: NodeId, site: Key, id: u128) -> Result<Zeroizing<Vec<u8>>, AccessError> {
+        let keyring = self.keyring().map_err(|error| AccessError::NotYet(error.to_string()))?;
+        let certificate = authorize_key(self.control.store(), node, site, id).map_err(AccessError::NotYet)?;
+        let key = keyring.open(Purpose::Tls(site), &certificate.key);
+        let key = key.map_err(|error| AccessError::NotYet(error.to_string()))?;
+        Ok(Zeroizing::new([certificate.chain.as_bytes(), &key].concat()))
+    }
+
+    fn keyring(&self) -> Result<Keyring, WriteError> {
+        self.ensure_can_decrypt()?;
+        let (key, cluster) = self.managers_key()?;
+        Ok(Keyring { cluster: cluster.id, generation: cluster.key_generation, key, secrets: self.secrets()?.0 })
+    }
+
+    /// Decrypts a secret. [`WriteError::Invalid`] means that no manager ever will.
+    fn open_secret(&self, id: ObjectId) -> Result<Zeroizing<Vec<u8>>, WriteError> {
+        let object = self.control.store().object_with_data(Kind::Secret, id);
+        let object = object.ok_or_else(|| WriteError::Invalid(format!("secret not found: {id}")))?;
+        let sealed = Sealed { key_generation: object.head.key_generation, data: object.data };
+        self.keyring()?.open(id.into(), &sealed).map_err(|error| WriteError::Invalid(error.to_string()))
+    }
+}

@@ -1,0 +1,110 @@
+//! Gets the private keys of this front door from a manager, or from this node if it is one. A name keeps its former
+//! certificate until the next has arrived.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use rand::seq::IndexedRandom;
+use shoal_control::backoff;
+use shoal_control::http::table::{HttpTable, SiteKeys};
+use shoal_protocol::{Key, TaskId};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::certificates::bundle::Bundle;
+use crate::certificates::key_cache::{self, Bundles};
+use crate::ingress::Certificates;
+use crate::runtime::command::LoopHandle;
+use crate::transport::{SecretKind, TransportHandle};
+
+/// Upper bound on the keys that are fetched at once.
+const CONCURRENCY_MAX: usize = 8;
+/// Bounds on the pause after a failure.
+const RETRY_MIN: Duration = Duration::from_millis(100);
+const RETRY_MAX: Duration = Duration::from_secs(5);
+/// Number of retries after which a failure is logged. The first ones are normal while links come up.
+const WARN_AFTER: u32 = 6;
+
+pub(super) struct Fetcher {
+    pub(super) event_loop: LoopHandle,
+    pub(super) transport: TransportHandle,
+    pub(super) data_dir: PathBuf,
+    pub(super) tables: watch::Receiver<Arc<HttpTable>>,
+    pub(super) served: watch::Sender<Certificates>,
+}
+
+impl Fetcher {
+    /// Follows the node's table until the ingress ends.
+    pub(super) async fn run(mut self) -> Result<(), watch::error::RecvError> {
+        let data_dir = self.data_dir.clone();
+        let mut bundles = spawn_blocking(move || key_cache::load(&data_dir)).await.unwrap_or_default();
+        // Before the first table nothing is wanted, which would remove the copies.
+        self.tables.changed().await?;
+        let mut retries = 0;
+        loop {
+            let keys = self.tables.borrow_and_update().keys.clone();
+            let fetched = self.fetch_missing(&keys, &mut bundles).await;
+            let result = fetched.and(self.cache(&keys, &bundles).await);
+            let changed = self.tables.wait_for(|table| table.keys != keys);
+            let Err(error) = result else {
+                retries = 0;
+                changed.await?;
+                continue;
+            };
+            if retries == WARN_AFTER {
+                tracing::warn!(%error, "failed to get or store the keys for HTTPS; retrying");
+            }
+            timeout(backoff::exponential(RETRY_MIN, RETRY_MAX, retries), changed).await.ok().transpose()?;
+            retries = retries.saturating_add(1);
+        }
+    }
+
+    async fn fetch_missing(&self, keys: &SiteKeys, bundles: &mut Bundles) -> io::Result<()> {
+        bundles.retain(|host, _| keys.wanted.contains_key(host));
+        self.serve(bundles);
+        let missing = keys.wanted.iter().filter(|(host, (_, id))| bundles.get(*host).is_none_or(|it| it.id() != *id));
+        let missing: Vec<_> = missing.collect();
+        let mut result = Ok(());
+        for batch in missing.chunks(CONCURRENCY_MAX) {
+            let fetched = join_all(batch.iter().map(|(_, (site, id))| self.fetch(*site, *id))).await;
+            for ((host, _), bundle) in batch.iter().zip(fetched) {
+                match bundle {
+                    Ok(bundle) => drop(bundles.insert((*host).clone(), Arc::new(bundle))),
+                    Err(error) => result = Err(error),
+                }
+            }
+        }
+        self.serve(bundles);
+        result
+    }
+
+    async fn fetch(&self, site: Key, id: u128) -> io::Result<Bundle> {
+        let local = self.event_loop.read_member(move |member| {
+            Ok(member.site_key_for(member.control.me(), site, id).map_err(|_| member.linked_managers()))
+        });
+        let pem = match local.await.map_err(io::Error::other)? {
+            Ok(pem) => pem,
+            Err(managers) => {
+                let manager = managers.choose(&mut rand::rng()).copied();
+                let manager = manager.ok_or_else(|| io::Error::other("no manager is connected"))?;
+                let request = self.transport.secret(manager, TaskId::default(), SecretKind::SiteKey(site, id));
+                request.await.map_err(io::Error::other)?
+            }
+        };
+        spawn_blocking(move || Bundle::parse(&pem)).await?.map_err(io::Error::other)
+    }
+
+    fn serve(&self, bundles: &Bundles) {
+        self.served.send_replace(bundles.iter().map(|(host, it)| (host.clone(), it.certified.clone())).collect());
+    }
+
+    async fn cache(&self, keys: &SiteKeys, bundles: &Bundles) -> io::Result<()> {
+        let data_dir = self.data_dir.clone();
+        let cached = if keys.are_cached { bundles.clone() } else { Bundles::new() };
+        spawn_blocking(move || key_cache::store(&data_dir, &cached)).await?
+    }
+}

@@ -21,6 +21,7 @@ pub(crate) mod node;
 mod object;
 mod ps;
 mod recover;
+mod route;
 mod run;
 mod service;
 mod stack;
@@ -60,6 +61,9 @@ pub(crate) enum Command {
     /// Manage networks
     #[command(subcommand)]
     Network(network::NetworkCommand),
+    /// Manage HTTP routes and their certificates
+    #[command(subcommand)]
+    Route(route::RouteCommand),
     /// Manage Swarm secrets
     #[command(subcommand)]
     Secret(object::SecretCommand),
@@ -190,6 +194,7 @@ impl Command {
             Self::Service(command) => command.run(client).await,
             Self::Stack(command) => command.run(client).await,
             Self::Network(command) => command.run(client).await,
+            Self::Route(command) => command.run(client).await,
             Self::Secret(command) => command.run(client).await,
             Self::Config(command) => command.run(client).await,
             Self::Image(command) => command.run(client).await,

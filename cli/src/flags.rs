@@ -2,6 +2,7 @@
 
 pub(crate) mod container;
 pub(crate) mod health;
+pub(crate) mod http;
 pub(crate) mod mounts;
 pub(crate) mod networks;
 pub(crate) mod optional;

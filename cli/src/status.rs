@@ -1,6 +1,7 @@
 //! The state of the cluster as the daemon reports it. Source: shoal's own API, `GET /shoal/status`.
 
 use serde::Deserialize;
+use shoal_protocol::http::RouteStatus;
 
 /// The answer to `GET /shoal/status`.
 #[derive(Debug, Default, Deserialize)]
@@ -15,6 +16,7 @@ pub(crate) struct Status {
     pub(crate) losses_tolerated: u64,
     pub(crate) leases: Vec<Lease>,
     pub(crate) nodes: Vec<Node>,
+    pub(crate) routes: Vec<RouteStatus>,
     pub(crate) agree: bool,
     pub(crate) warnings: Vec<String>,
     pub(crate) notes: Vec<String>,

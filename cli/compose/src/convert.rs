@@ -22,6 +22,7 @@ mod depends_on;
 mod mounts;
 mod networks;
 mod ports;
+mod routes;
 mod secrets;
 mod service;
 mod unsupported;

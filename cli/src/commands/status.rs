@@ -111,6 +111,7 @@ fn render(status: &Status) -> String {
     if let Some(epoch) = status.leases.iter().map(|lease| lease.epoch).max() {
         text.push_str(&format!("\nHighest epoch: {epoch}\n"));
     }
+    text.push_str(&super::route::ls::summary(&status.routes));
     let mut lacking: Vec<_> = status.services.iter().flatten().collect();
     if !lacking.is_empty() {
         sort_by_name(&mut lacking, |service| &service.name);

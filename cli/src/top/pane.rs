@@ -11,12 +11,13 @@ pub(crate) enum Pane {
     Leases,
     Ports,
     Events,
+    Routes,
 }
 
 impl Pane {
     /// All panes, in the order of their numbers.
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Nodes, Self::Services, Self::Tasks, Self::Leases, Self::Ports, Self::Events];
+    pub(crate) const ALL: [Self; 7] =
+        [Self::Nodes, Self::Services, Self::Tasks, Self::Leases, Self::Ports, Self::Events, Self::Routes];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -26,6 +27,7 @@ impl Pane {
             Self::Leases => "Leases",
             Self::Ports => "Ports",
             Self::Events => "Events",
+            Self::Routes => "Routes",
         }
     }
 

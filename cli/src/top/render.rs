@@ -18,7 +18,7 @@ const EVENTS_SHOWN: u16 = 5;
 
 const HELP: [(&str, &str); 11] = [
     ("↑ ↓ k j", "select a row; also PgUp PgDn, Home g, End G"),
-    ("Tab, 1-6", "change pane; also ← →, h l"),
+    ("Tab, 1-7", "change pane; also ← →, h l"),
     ("Enter", "show the tasks or details of the selected row"),
     ("Esc", "go back and clear the filter"),
     ("/", "filter rows by text; Enter applies, Esc clears the filter"),
@@ -251,7 +251,7 @@ fn footer(state: &State, theme: Theme) -> Line<'static> {
         ]);
     }
     let enter = match state.pane() {
-        Pane::Nodes | Pane::Services | Pane::Leases | Pane::Ports => "tasks",
+        Pane::Nodes | Pane::Services | Pane::Leases | Pane::Ports | Pane::Routes => "tasks",
         Pane::Tasks | Pane::Events => "details",
     };
     let keys = [("q", "quit"), ("?", "help"), ("Enter", enter), ("/", "filter"), ("Tab", "pane"), ("Esc", "back")];

@@ -83,6 +83,7 @@ pub(crate) fn columns(pane: Pane) -> &'static [Column] {
         Pane::Leases => &LEASES,
         Pane::Ports => &PORTS,
         Pane::Events => &EVENTS,
+        Pane::Routes => &ROUTES,
     }
 }
 
@@ -138,6 +139,15 @@ const PORTS: [Column; 9] = [
     number("GIVEN UP", 8, 5),
 ];
 
+const ROUTES: [Column; 6] = [
+    column("NAME", 40, 0),
+    column("SERVICE", 30, 3),
+    number("BACKENDS", 8, 0),
+    column("ISSUER", 20, 4),
+    number("DAYS LEFT", 9, 2),
+    column("PROBLEM", 160, 1),
+];
+
 const EVENTS: [Column; 5] = [
     column("WHEN", 22, 2),
     column("TYPE", 9, 0),
@@ -173,6 +183,7 @@ impl Source<'_> {
             Pane::Tasks => self.tasks(),
             Pane::Leases => self.leases(),
             Pane::Ports => self.ports(),
+            Pane::Routes => self.routes(),
             Pane::Events => self.events.iter().map(|event| self.event(event)).collect(),
         }
     }
@@ -321,6 +332,15 @@ impl Source<'_> {
                     bad(counters.given_up),
                 ],
             )
+        });
+        rows.collect()
+    }
+
+    fn routes(&self) -> Vec<Row> {
+        let rows = self.snapshot.status.routes.iter().map(|route| {
+            let [name, service, backends, issuer, days, problem] = route.cells();
+            let backends = toned(backends, if route.backends > 0 { Tone::Well } else { Tone::Bad });
+            row(&name, [plain(&name), plain(service), backends, plain(issuer), plain(days), toned(problem, Tone::Bad)])
         });
         rows.collect()
     }

@@ -53,7 +53,7 @@ struct Cursor {
 #[derive(Debug)]
 pub(crate) struct State {
     pane: Pane,
-    places: [Cursor; 6],
+    places: [Cursor; Pane::ALL.len()],
     typing: bool,
     scope: Option<Scope>,
     /// The pane from which the user opened the tasks.
@@ -168,7 +168,7 @@ impl State {
                 Key::Char('/') => self.typing = true,
                 Key::Char('o') => self.open_log(),
                 Key::Char('a') => self.ended = !self.ended,
-                Key::Char(digit @ '1'..='6') => {
+                Key::Char(digit @ '1'..='7') => {
                     self.switch_pane(Pane::ALL[(digit as usize - '1' as usize) % Pane::ALL.len()], None);
                 }
                 Key::Tab | Key::Right | Key::Char('l') => self.switch_pane(self.pane.step(1), None),
@@ -242,6 +242,10 @@ impl State {
                 let port = id.split_once('/').map(|(number, protocol)| (number.to_owned(), protocol.to_owned()));
                 let service = port.and_then(|port| publisher(&self.snapshot, &port));
                 service.map(|service| Scope::Service(service.id.clone()))
+            }
+            Pane::Routes => {
+                let route = self.snapshot.status.routes.iter().find(|route| route.name() == id);
+                route.map(|route| Scope::Service(route.service_id.clone()))
             }
             Pane::Tasks | Pane::Events => {
                 self.overlay = self.details(&id).map(Overlay::Details);

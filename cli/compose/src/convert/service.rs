@@ -58,6 +58,7 @@ fn spec(context: &Context<'_>, key: &str, service: &Json, legacy: &mut Legacy) -
     template["ContainerSpec"] = container::convert(context, key, service, &image, legacy)?;
     let mut labels = context.labels(&deploy["labels"]);
     labels.insert(IMAGE_LABEL.to_owned(), image);
+    super::routes::convert(context, key, service, &mut labels);
     let ports = ports::convert(context, key, service, &mut labels).map_err(|fault| fault.within("ports"))?;
     let mut update = deploy["update_config"].clone();
     // An update takes the exit of a new task for a failure, which is wrong for a service that is meant to complete.

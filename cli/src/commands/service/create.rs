@@ -13,6 +13,7 @@ use crate::client::Client;
 use crate::commands::service::{WaitArgs, warn, warn_of_split_volumes};
 use crate::error::CliError;
 use crate::flags::container::NewSettingArgs;
+use crate::flags::http::{self, HttpFlag};
 use crate::flags::mounts::{self, MountFlag};
 use crate::flags::networks::{self, NetworkFlag};
 use crate::flags::placement::NewPlacementArgs;
@@ -35,6 +36,9 @@ pub(crate) struct CreateArgs {
     /// Publish a port as a node port ([[ADDRESS:]PUBLISHED:]TARGET, or target=…,published=…,mode=ingress|host)
     #[arg(short, long, value_name = "PORT")]
     publish: Vec<Publish>,
+    /// Serve a container port by HTTPS under a name (NAME[/PATH]:PORT[,tls=…,protocol=…,hsts=…,timeout=…])
+    #[arg(long, value_name = "ROUTE")]
+    http: Vec<HttpFlag>,
     /// Set environment variables
     #[arg(short, long, value_name = "NAME=VALUE")]
     env: Vec<String>,
@@ -121,6 +125,7 @@ fn build(args: CreateArgs) -> Result<ServiceSpec, CliError> {
     };
     service::change_ports(&mut spec, &[], &args.publish);
     service::change_labels(&mut spec.labels, &[], &args.label);
+    http::change(&mut spec.labels, &[], &args.http)?;
     let template = &mut spec.task_template;
     // Docker's client sends these as empty objects, and templates of `service inspect` expect them.
     template.placement = Placement::default().into();

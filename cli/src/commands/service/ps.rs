@@ -3,7 +3,7 @@
 use shoal_protocol::docker_api::Service;
 
 use crate::client::{Client, escape};
-use crate::commands::tasks;
+use crate::commands::{route, tasks};
 use crate::error::CliError;
 use crate::filter::Filter;
 use crate::output::ListArgs;
@@ -23,17 +23,19 @@ pub(crate) struct PsArgs {
 
 /// Lists the tasks of services. Lists those of existing services even if others do not exist.
 pub(crate) async fn run(client: &Client, args: PsArgs) -> Result<(), CliError> {
-    let mut filters = Vec::new();
+    let mut services = Vec::new();
     let mut missing = Vec::new();
     for name in &args.services {
         match client.get::<Service>(&format!("/services/{}", escape(name))).await {
-            Ok(service) => filters.push(Filter::new("service", &service.id)),
+            Ok(service) => services.push(service),
             Err(error) if error.is_not_found() => missing.push(format!("no such service: {name}")),
             Err(error) => return Err(error),
         }
     }
-    if !filters.is_empty() {
+    if !services.is_empty() {
+        let filters: Vec<_> = services.iter().map(|service| Filter::new("service", &service.id)).collect();
         tasks::list(client, &args.list, args.no_resolve, &filters).await?;
+        route::ls::warn_of_problems(client, &services).await;
     }
     if missing.is_empty() { Ok(()) } else { Err(CliError::Failed(missing.join("\n"))) }
 }

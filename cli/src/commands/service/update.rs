@@ -9,6 +9,7 @@ use crate::client::{Client, escape};
 use crate::commands::service::{WaitArgs, warn, warn_of_split_volumes};
 use crate::error::CliError;
 use crate::flags::container::ChangedSettingArgs;
+use crate::flags::http::{self, HttpFlag};
 use crate::flags::mounts::{self, MountFlag};
 use crate::flags::networks::{self, NetworkFlag};
 use crate::flags::optional::set;
@@ -59,6 +60,12 @@ pub(crate) struct UpdateArgs {
     /// Remove a published port by its target port
     #[arg(long, value_name = "TARGET")]
     publish_rm: Vec<Publish>,
+    /// Add or update an HTTP route (NAME[/PATH]:PORT[,tls=…,protocol=…,hsts=…,timeout=…])
+    #[arg(long, value_name = "ROUTE")]
+    http_add: Vec<HttpFlag>,
+    /// Remove an HTTP route by its name and path
+    #[arg(long, value_parser = http::route_name, value_name = "NAME")]
+    http_rm: Vec<String>,
     /// Add or update a mount on a service
     #[arg(long, value_name = "MOUNT")]
     mount_add: Vec<MountFlag>,
@@ -212,6 +219,7 @@ fn change(spec: &mut ServiceSpec, args: &UpdateArgs) -> Result<(), CliError> {
     let gone: Vec<PortConfig> = args.publish_rm.iter().flat_map(|publish| publish.0.clone()).collect();
     service::change_ports(spec, &gone, &args.publish_add);
     service::change_labels(&mut spec.labels, &args.label_rm, &args.label_add);
+    http::change(&mut spec.labels, &args.http_rm, &args.http_add)?;
     let template = &mut spec.task_template;
     service::change_list(&mut template.placement.constraints, &args.constraint_rm, &args.constraint_add);
     args.placement.apply(template)?;

@@ -252,8 +252,7 @@ impl Executor<'_> {
         }
         // The daemon decides which spec a service can roll back to, and does not protect the files of that spec.
         let specs = now.services.values().flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
-        let used: BTreeSet<&str> =
-            specs.flat_map(|spec| spec.task_template.container_spec.files()).map(|file| file.id).collect();
+        let used: BTreeSet<&str> = specs.flat_map(|spec| versions::used_ids(spec, &now)).collect();
         let unused = self.plan.unused_files.iter().filter(|file| !used.contains(&*file.id));
         self.remove(&unused.cloned().collect::<Vec<_>>()).await
     }

@@ -15,6 +15,7 @@ mod checks;
 pub(super) mod deployment;
 mod diff;
 pub(super) mod rollback;
+mod routes;
 #[cfg(test)]
 mod tests;
 pub(super) mod versions;

@@ -13,7 +13,7 @@ use shoal_protocol::spec::{templates, volume_sharing};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{Kind, Level};
 
-use super::{Action, Plan};
+use super::{Action, Plan, routes};
 use crate::commands::stack::belongs;
 use crate::commands::stack::cluster::Cluster;
 
@@ -27,12 +27,14 @@ pub(super) fn remove_replaced_first(plan: &mut Plan, cluster: &Cluster) {
             false => mount.is_named_volume(),
         };
         let mounts = spec.task_template.container_spec.mounts.iter().filter(|mount| !mount.read_only).filter(has_data);
-        ports.map(|port| format!("port {}", port.published())).chain(mounts.map(|mount| mount.source.clone())).collect()
+        let ports = ports.map(|port| format!("port {}", port.published()));
+        ports.chain(routes::claims(spec)).chain(mounts.map(|mount| mount.source.clone())).collect()
     };
     let mut first_claimant: BTreeMap<String, usize> = BTreeMap::new();
     for (index, step) in plan.services.iter().enumerate().rev() {
         let before = cluster.spec(&step.spec.name).map(claims).unwrap_or_default();
         first_claimant.extend(claims(&step.spec).difference(&before).map(|claim| (claim.clone(), index)));
+        first_claimant.extend(routes::ports(&step.spec).map(|port| (format!("port {port}"), index)));
     }
     for removal in std::mem::take(&mut plan.pruned) {
         let held = cluster.spec(&removal.name).map(claims).unwrap_or_default();
@@ -55,6 +57,7 @@ pub(super) fn check(plan: &Plan, cluster: &Cluster) -> Result<(), String> {
         errors.extend(error.map(|error| format!("service {}: {error}", step.spec.name)));
     }
     errors.extend(port_conflicts(plan, cluster));
+    errors.extend(routes::check(plan, cluster));
     if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
 }
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_compose::{NAMESPACE_LABEL, Stack};
 use shoal_protocol::Kind;
 use shoal_protocol::docker_api::{File, FileBody};
+use shoal_protocol::http::labels;
 use shoal_protocol::spec::ServiceSpec;
 
 use super::{Plan, Removal};
@@ -115,8 +116,15 @@ pub(crate) fn references(spec: &mut ServiceSpec) -> impl Iterator<Item = (Kind, 
     secrets.chain(container.configs.iter_mut().map(|one| (Kind::Config, &mut one.config_name, &mut one.config_id)))
 }
 
+/// Returns the IDs of the secrets and configs that a spec mounts or takes certificates from.
+pub(crate) fn used_ids<'a>(spec: &'a ServiceSpec, cluster: &'a Cluster) -> impl Iterator<Item = &'a str> {
+    let for_tls = labels::secrets(&spec.labels).filter_map(|name| Some(cluster.file(Kind::Secret, name)?.id.as_str()));
+    spec.task_template.container_spec.files().map(|file| file.id).chain(for_tls)
+}
+
 /// Points a spec's references to the chosen versions.
 pub(super) fn resolve(spec: &mut ServiceSpec, chosen: &Chosen, cluster: &Cluster) {
+    labels::rename_secrets(&mut spec.labels, |name| chosen.get(&(Kind::Secret, name.to_owned())).cloned());
     for (kind, name, id) in references(spec) {
         if let Some(version) = chosen.get(&(kind, name.clone())) {
             name.clone_from(version);
@@ -133,8 +141,7 @@ pub(super) fn unused<'a>(
     needed: impl Iterator<Item = &'a ServiceSpec>,
     cluster: &Cluster,
 ) -> Vec<Removal> {
-    let needed: BTreeSet<&str> =
-        needed.flat_map(|spec| spec.task_template.container_spec.files()).map(|file| file.id).collect();
+    let needed: BTreeSet<&str> = needed.flat_map(|spec| used_ids(spec, cluster)).collect();
     let is_obsolete = |kind: Kind, file: &File| match chosen.get(&(kind, first_name(file).clone())) {
         Some(current) => *current != file.spec.name,
         None => file.spec.labels.contains_key(SOURCE_LABEL),

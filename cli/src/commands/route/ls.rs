@@ -1,0 +1,99 @@
+//! The command `shoal route ls`, and the routes in the output of other commands.
+
+use serde::Serialize;
+use shoal_protocol::docker_api::Service;
+use shoal_protocol::http::{RouteStatus, labels};
+
+use crate::client::Client;
+use crate::error::CliError;
+use crate::output::{Listing, TABLE, print};
+use crate::table;
+
+/// Upper bound on the routes that `shoal status` shows.
+const SUMMARY_MAX: usize = 20;
+
+/// Flags of `route ls`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct LsArgs {
+    /// Only display host names
+    #[arg(short, long)]
+    quiet: bool,
+    /// Format output: 'table', 'table TEMPLATE', 'json', or a Go template
+    #[arg(long, default_value = TABLE, value_name = "FORMAT")]
+    format: String,
+}
+
+/// A row of the listing.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Row {
+    backends: String,
+    days_left: String,
+    issuer: String,
+    name: String,
+    port: String,
+    problem: String,
+    service: String,
+    #[serde(rename = "TLS")]
+    tls: String,
+}
+
+const LISTING: Listing = Listing {
+    table: r"{{.Name}}\t{{.Service}}\t{{.Backends}}\t{{.Issuer}}\t{{.DaysLeft}}\t{{.Problem}}",
+    headings: &[
+        ("Name", "NAME"),
+        ("Service", "SERVICE"),
+        ("Port", "PORT"),
+        ("Backends", "BACKENDS"),
+        ("TLS", "TLS"),
+        ("Issuer", "ISSUER"),
+        ("DaysLeft", "DAYS LEFT"),
+        ("Problem", "PROBLEM"),
+    ],
+};
+
+/// Prints the list of routes.
+pub(super) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
+    let mut routes = fetch(client).await?;
+    if args.quiet && args.format == TABLE {
+        routes.dedup_by(|a, b| a.host == b.host);
+        return print(&routes.into_iter().map(|route| route.host + "\n").collect::<String>());
+    }
+    let row = |route: RouteStatus| {
+        let [name, service, backends, issuer, days_left, problem] = route.cells();
+        Row { backends, days_left, issuer, name, port: route.port.to_string(), problem, service, tls: route.tls }
+    };
+    print(&LISTING.render(&routes.into_iter().map(row).collect::<Vec<_>>(), &args.format)?)
+}
+
+pub(super) async fn fetch(client: &Client) -> Result<Vec<RouteStatus>, CliError> {
+    client.get("/shoal/routes").await
+}
+
+/// Renders the routes for `shoal status`, whose warnings have their problems.
+pub(crate) fn summary(routes: &[RouteStatus]) -> String {
+    let row = |route: &RouteStatus| {
+        let [cells @ .., _problem] = route.cells();
+        cells
+    };
+    let rows: Vec<_> = routes.iter().take(SUMMARY_MAX).map(row).collect();
+    let table = table::render(["ROUTE", "SERVICE", "BACKENDS", "ISSUER", "DAYS LEFT"], &rows);
+    match routes.len() {
+        0 => String::new(),
+        1..=SUMMARY_MAX => format!("\n{table}"),
+        count => format!("\n{table}and {} more: shoal route ls\n", count - SUMMARY_MAX),
+    }
+}
+
+/// Prints the problems of these services' routes to stderr.
+pub(crate) async fn warn_of_problems(client: &Client, services: &[Service]) {
+    if services.iter().all(|service| labels::of_routes(&service.spec.labels).next().is_none()) {
+        return;
+    }
+    // An earlier daemon has no routes.
+    for route in fetch(client).await.unwrap_or_default() {
+        if !route.problem.is_empty() && services.iter().any(|service| service.id == route.service_id) {
+            eprintln!("{}", table::printable(&format!("WARNING: route {}: {}", route.name(), route.problem)));
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! The command `shoal route renew`.
+
+use serde_json::Value;
+use shoal_protocol::http::RenewRequest;
+
+use crate::client::Client;
+use crate::commands::for_each;
+use crate::error::CliError;
+use crate::output::print;
+
+/// Flags of `route renew`.
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "The cluster renews in the background, within the CA's limits. See 'shoal route ls'.")]
+pub(crate) struct RenewArgs {
+    /// Have the CA revoke the present certificates once they are replaced
+    #[arg(long, requires = "names", conflicts_with = "new_account")]
+    revoke: bool,
+    /// Register another ACME account
+    #[arg(long)]
+    new_account: bool,
+    /// Replace the root of the private CA; all its clients have to trust the new one
+    #[arg(long)]
+    new_root: bool,
+    /// Host names that get a new key and certificate
+    #[arg(value_name = "NAME", required_unless_present_any = ["new_account", "new_root"])]
+    names: Vec<String>,
+}
+
+/// Makes keys due.
+pub(super) async fn run(client: &Client, args: RenewArgs) -> Result<(), CliError> {
+    let RenewArgs { revoke, new_account, new_root, names } = args;
+    let send = async |request: RenewRequest| client.post::<_, Value>("/shoal/routes/renew", &request).await;
+    if new_account || new_root {
+        send(RenewRequest { new_account, new_root, ..RenewRequest::default() }).await?;
+    }
+    for_each(&names, async |host| {
+        send(RenewRequest { host: host.to_owned(), revoke, ..RenewRequest::default() }).await?;
+        print(&format!("{host}\n"))
+    })
+    .await
+}

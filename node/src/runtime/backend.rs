@@ -23,9 +23,12 @@ use shoal_containers::driver::{Driver, DriverError, ImageInfo, LogQuery, Process
 use shoal_containers::embedded::LazyStorage;
 use shoal_containers::moves::Moves;
 use shoal_control::core::{Control, Event};
+use shoal_control::findings::Findings;
+use shoal_control::http;
 use shoal_control::renewal::Validity;
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
+use shoal_protocol::http::{HttpRoute, RenewRequest};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
@@ -172,7 +175,7 @@ fn status(
             .collect(),
         level: store.level(),
         quarantined: store.quarantined().len(),
-        failures: control.warnings().into_iter().chain(control.overdue_rotation(now.time)).chain(troubles).collect(),
+        failures: control.warnings().into_iter().chain(troubles).collect(),
         notes,
         certificate: Validity { expires, lifetime },
         now: now.wall,
@@ -231,7 +234,15 @@ impl SnapshotBackend for NodeBackend {
                 let patience = control.nodes().patience(peer.node, now.time);
                 (peer.node, LinkFacts { address: peer.remote, round_trip: peer.round_trip, patience })
             };
-            status(control, &peers.into_iter().map(link).collect(), shells_say, certificate, now)
+            let report = status(control, &peers.into_iter().map(link).collect(), shells_say, certificate, now);
+            let mut findings = Findings::default();
+            if let Some(message) = control.overdue_rotation(now.time) {
+                findings.problem("key-rotation", message);
+            }
+            let health = |node| control.nodes().health(node);
+            let routes = http::status::check(control.store(), health, control.cluster_time(now), &mut findings);
+            let report = StatusReport { routes, ..report };
+            report.with(findings)
         })
         .await
     }
@@ -376,6 +387,23 @@ impl LogsBackend for NodeBackend {
 
 #[async_trait]
 impl ShoalBackend for NodeBackend {
+    async fn check_certificates(&self, routes: &[HttpRoute]) -> Result<(), ApiError> {
+        Ok(super::https::check_secrets(&self.event_loop, routes).await?)
+    }
+
+    async fn private_root(&self) -> Result<Option<String>, ApiError> {
+        self.read_control(|control, _| control.store().private_root().map(|root| root.chain.clone())).await
+    }
+
+    async fn renew_certificates(&self, request: RenewRequest) -> Result<(), ApiError> {
+        if let Some(write) =
+            self.read_control(move |control, _| http::maintenance::renew(&request, control.store())).await??
+        {
+            self.write(write).await?;
+        }
+        Ok(())
+    }
+
     async fn recover(&self) -> Result<Vec<String>, ApiError> {
         self.change(|reply| Command::Recover { reply }).await
     }

@@ -2,12 +2,15 @@
 //! v1.50, `SwarmSpec`, `SwarmInit`, `SwarmJoin`.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::error::{SpecError, invalid, unsupported};
 use super::node_loss::{RESCHEDULE, WAIT};
 use super::{LogDriver, is_zero};
+use crate::http::HttpSettings;
 use crate::json::Unsupported;
 
 /// Name of every cluster; it cannot be changed. Source: SwarmKit, `store.DefaultClusterName`.
@@ -15,6 +18,9 @@ pub const NAME: &str = "default";
 
 /// Default data path port. Source: Docker.
 pub const DATA_PATH_PORT: u32 = 4789;
+
+/// The values that [`ClusterSpec::alert_delay`] may have.
+const ALERT_DELAYS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(86_400);
 
 /// The settings of a cluster. In an update, absent fields and zeros keep the present value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +43,9 @@ pub struct ClusterSpec {
     pub task_defaults: TaskDefaults,
     /// Encryption of the managers' keys on disk.
     pub encryption_config: EncryptionConfig,
+    /// Settings of HTTP routes. Docker's API lacks this field.
+    #[serde(rename = "HTTP", skip_serializing_if = "Option::is_none")]
+    pub http: Option<HttpSettings>,
     /// The data path port of [`InitRequest`], only kept to be shown: tasks' traffic uses the port between nodes.
     #[serde(skip_serializing_if = "is_zero")]
     pub data_path_port: u32,
@@ -44,6 +53,16 @@ pub struct ClusterSpec {
     /// before 0.3, which reschedule. Docker's API lacks this field, so it is not shown there.
     #[serde(skip_serializing_if = "is_zero")]
     pub on_node_loss: String,
+    /// Name of the secret with the URL that is told of problems. In an update, an empty name removes the setting.
+    /// Docker's API lacks this field and the next two.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub alert_webhook: Option<String>,
+    /// Name of the secret with the URL that is requested regularly while there is no problem; removed likewise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub alert_heartbeat: Option<String>,
+    /// Nanoseconds for which a problem has to last, or to be over, until that is reported; 0 means a minute.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub alert_delay: u64,
 }
 
 /// The settings for the history of tasks.
@@ -137,6 +156,14 @@ impl ClusterSpec {
         Self { name: NAME.to_owned(), labels, raft, dispatcher, data_path_port: DATA_PATH_PORT, ..Self::default() }
     }
 
+    /// Returns the names of the secrets that settings refer to, each after the flag that sets it.
+    pub fn secrets(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let named = [("--alert-webhook", &self.alert_webhook), ("--alert-heartbeat", &self.alert_heartbeat)];
+        let eab = self.http.iter().map(|http| ("--acme-eab-secret", &*http.acme.eab_secret));
+        let named = named.into_iter().filter_map(|(flag, name)| Some((flag, name.as_deref()?)));
+        named.chain(eab.filter(|(_, name)| !name.is_empty()))
+    }
+
     /// Refuses settings that have no effect here but that users would rely on.
     pub fn check(&self) -> Result<(), SpecError> {
         if !["", NAME].contains(&self.name.as_str()) {
@@ -148,6 +175,10 @@ impl ClusterSpec {
                 self.on_node_loss
             ));
         }
+        if self.alert_delay != 0 && !ALERT_DELAYS.contains(&Duration::from_nanos(self.alert_delay)) {
+            return invalid("--alert-delay has to be between 1s and 24h");
+        }
+        self.http.iter().try_for_each(HttpSettings::check).map_err(SpecError::Invalid)?;
         let ca = &self.ca_config;
         for (is_given, what) in [
             (ca.external_cas.is_set, "an external CA (--external-ca) is"),
@@ -164,6 +195,9 @@ impl ClusterSpec {
     /// Merges the settings of an update into these. Only affects those that are stored as JSON. Source: moby,
     /// `convert.MergeSwarmSpecToGRPC`.
     pub fn merge(&mut self, sent: &Self) {
+        if sent.http.is_some() {
+            self.http.clone_from(&sent.http);
+        }
         if sent.labels.is_some() {
             self.labels.clone_from(&sent.labels);
         }
@@ -173,7 +207,11 @@ impl ClusterSpec {
         if !sent.on_node_loss.is_empty() {
             self.on_node_loss.clone_from(&sent.on_node_loss);
         }
+        let name = |new: &Option<String>, old: Option<String>| new.clone().or(old).filter(|name| !name.is_empty());
+        self.alert_webhook = name(&sent.alert_webhook, self.alert_webhook.take());
+        self.alert_heartbeat = name(&sent.alert_heartbeat, self.alert_heartbeat.take());
         let or = |new: u64, old: u64| if new == 0 { old } else { new };
+        self.alert_delay = or(sent.alert_delay, self.alert_delay);
         let new = &sent.raft;
         let old = &self.raft;
         self.raft = Raft {

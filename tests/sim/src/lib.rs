@@ -447,6 +447,7 @@ impl Sim {
                 Action::Send { .. }
                 | Action::Adopt { .. }
                 | Action::Routes { .. }
+                | Action::HttpRoutes(_)
                 | Action::Overlay(_)
                 | Action::OpenNetworks(_)
                 | Action::Reseal { .. }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use shoal_control::findings::Findings;
 use shoal_control::renewal::Validity;
 use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::value::NodeStatus;
@@ -101,8 +102,17 @@ impl StatusReport {
             warnings: warnings(facts),
             notes: facts.notes.iter().cloned().chain(unfinished_upgrade(facts)).collect(),
             services: Vec::new(),
+            routes: Vec::new(),
             quarantined: facts.quarantined as u64,
         }
+    }
+
+    /// Adds the results of further checks.
+    #[must_use]
+    pub fn with(mut self, findings: Findings) -> Self {
+        self.warnings.extend(findings.problems.into_iter().map(|problem| problem.message));
+        self.notes.extend(findings.notes);
+        self
     }
 }
 

@@ -46,6 +46,7 @@ impl Member {
         match what {
             SecretKind::Secret(id) => self.secret_for(node, task, id),
             SecretKind::Credentials => self.credentials_for(node, task),
+            SecretKind::SiteKey(site, id) => self.site_key_for(node, site, id),
         }
     }
 
@@ -87,6 +88,13 @@ impl Member {
         }
         secret_access::authorize(self.control.store(), node, task, Kind::Secret, id)?;
         self.decrypt_secret(id).map_err(AccessError::NotYet)
+    }
+
+    /// Decrypts a secret that a setting of the cluster names, for this manager's own use.
+    pub(in crate::runtime) fn secret_by_name(&self, name: &str) -> Result<Content, String> {
+        self.ensure_can_decrypt().map_err(|error| error.to_string())?;
+        let found = self.control.store().objects(Kind::Secret).find(|(_, head, _)| head.name == name);
+        self.decrypt_secret(found.ok_or_else(|| format!("secret {name} does not exist"))?.0)
     }
 
     /// Decrypts a secret. The caller has to check who may have it.
@@ -161,7 +169,7 @@ impl Member {
         Ok(decrypted.as_slice() == data)
     }
 
-    fn ensure_can_decrypt(&self) -> Result<(), WriteError> {
+    pub(in crate::runtime) fn ensure_can_decrypt(&self) -> Result<(), WriteError> {
         if self.can_decrypt() {
             return Ok(());
         }
@@ -172,7 +180,7 @@ impl Member {
         self.control.role() == Role::Manager && self.membership.manager_key.is_some()
     }
 
-    fn linked_managers(&self) -> Vec<NodeId> {
+    pub(in crate::runtime) fn linked_managers(&self) -> Vec<NodeId> {
         let peers = self.transport.peers().into_iter();
         peers.filter(|peer| self.control.roles().is_manager_by(peer.node, peer.granted)).map(|peer| peer.node).collect()
     }

@@ -23,7 +23,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::tun::{self, HEADER_BYTES};
-use super::{Incoming, LinksCell, OverlayMetrics};
+use super::{Incoming, LinksCell, Outgoing, OverlayMetrics};
 
 /// Upper bound on packets that wait for one node: 8 MiB if all have the maximum size.
 const QUEUE_MAX: usize = 128;
@@ -146,13 +146,12 @@ async fn send_to_node(mut packets: mpsc::Receiver<Bytes>, node: NodeId, links: L
         let links = links.get().ok_or(io::ErrorKind::NotConnected)?;
         let mut stream = BufWriter::with_capacity(BUFFER_BYTES, links.open(node).await?);
         while let Ok(Some(packet)) = timeout(IDLE_TIMEOUT, packets.recv()).await {
-            let length = u16::try_from(packet.len() - HEADER_BYTES).map_err(io::Error::other)?;
-            stream.write_u16(length).await?;
-            stream.write_all(&packet).await?;
-            metrics.sent.count(packet.len() - HEADER_BYTES);
-            if packets.is_empty() {
-                stream.flush().await?;
+            // Only a write shows that the stream's link has ended, and there may be a new link by now.
+            if write_packet(&mut stream, &packet, packets.is_empty()).await.is_err() {
+                stream = BufWriter::with_capacity(BUFFER_BYTES, links.open(node).await?);
+                write_packet(&mut stream, &packet, true).await?;
             }
+            metrics.sent.count(packet.len() - HEADER_BYTES);
         }
         stream.shutdown().await
     };
@@ -161,6 +160,12 @@ async fn send_to_node(mut packets: mpsc::Receiver<Bytes>, node: NodeId, links: L
         tokio::time::sleep(RECONNECT_DELAY).await;
         metrics.unreachable.inc_by(packets.len() as u64);
     }
+}
+
+async fn write_packet(stream: &mut BufWriter<Outgoing>, packet: &[u8], flush: bool) -> io::Result<()> {
+    stream.write_u16(u16::try_from(packet.len() - HEADER_BYTES).map_err(io::Error::other)?).await?;
+    stream.write_all(packet).await?;
+    if flush { stream.flush().await } else { Ok(()) }
 }
 
 /// Passes a node's packets on to the router. Packets whose source address does not belong to that node are dropped.

@@ -1,6 +1,7 @@
 //! The command `shoal init`.
 
 use std::io::Cursor;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use shoal_protocol::docker_api::KnownError;
@@ -58,6 +59,7 @@ pub(crate) async fn run(client: &Client, args: InitArgs) -> Result<(), CliError>
     let mut spec = ClusterSpec::default();
     spec.encryption_config.auto_lock_managers = Some(args.autolock);
     args.settings.apply(&mut spec);
+    let is_address_chosen = args.advertise_addr.is_some();
     let request = InitRequest {
         listen_addr: args.listen_addr.unwrap_or_default(),
         advertise_addr: args.advertise_addr.unwrap_or_default(),
@@ -80,6 +82,9 @@ pub(crate) async fn run(client: &Client, args: InitArgs) -> Result<(), CliError>
          To add a manager to this swarm, run 'shoal join-token manager' and follow the instructions.\n",
         swarm.join_tokens.unwrap_or_default().worker
     ))?;
+    if let Some(hint) = nat_hint(&address).filter(|_| !is_address_chosen) {
+        eprintln!("\n{hint}");
+    }
     if args.autolock {
         unlock_key::print_key(client).await?;
     }
@@ -116,4 +121,19 @@ async fn restore(client: &Client, file: &Path, args: &InitArgs) -> Result<(), Cl
 /// Returns the address at which a manager accepts new nodes.
 pub(crate) fn manager_address(node: &Node) -> String {
     node.manager_status.as_ref().map_or_else(|| node.status.addr.clone(), |status| status.addr.clone())
+}
+
+/// Returns what to change in a join command with a private address. A machine behind 1:1 NAT does not know its public
+/// one.
+pub(crate) fn nat_hint(address: &str) -> Option<String> {
+    let SocketAddr::V4(address) = address.parse().ok()? else { return None };
+    let ip = address.ip();
+    let is_shared = matches!(ip.octets(), [100, 64..128, ..]); // RFC 6598
+    (ip.is_private() || is_shared).then(|| {
+        format!(
+            "Note: {ip} is a private address. On a machine in another network, replace it with this node's public \
+             address or DNS name, at which TCP port {} has to be open.",
+            address.port()
+        )
+    })
 }

@@ -4,7 +4,7 @@ use clap::ValueEnum;
 use shoal_protocol::docker_api::{Info, JoinTokens, Node, Swarm};
 
 use crate::client::{Client, escape};
-use crate::commands::init::manager_address;
+use crate::commands::init::{manager_address, nat_hint};
 use crate::error::CliError;
 use crate::output::print;
 
@@ -67,5 +67,9 @@ pub(crate) async fn run(client: &Client, args: JoinTokenArgs) -> Result<(), CliE
     let address = manager_address(&node);
     print(&format!(
         "To add a {role} to this swarm, run the following command:\n\n    shoal join --token {token} {address}\n\n"
-    ))
+    ))?;
+    if let Some(hint) = nat_hint(&address) {
+        eprintln!("{hint}");
+    }
+    Ok(())
 }

@@ -1,9 +1,8 @@
-//! Gossip with chitchat: spreads the addresses of nodes, including those to which this node has no link. The caller
-//! transports the messages.
+//! Gossip with chitchat: spreads each node's address and its report of its links, also to nodes that have no link to
+//! it. The caller chooses the partners and transports the messages.
 //!
-//! Any member could write any node's keys here, so gossip only suggests addresses to dial. Only admitted nodes can send
-//! messages. Each message lists all nodes, so gossip is paused in a cluster that is too large for a mesh. There,
-//! managers are linked to all nodes and distribute their addresses.
+//! Any member could write any node's keys here, so reports are signed, and an address only suggests where to dial. Each
+//! message lists all nodes, so gossip is paused in a cluster that is too large for a mesh.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,17 +10,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use chitchat::{ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion};
+use chitchat::{Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion};
+use shoal_identity::NodeKey;
 use shoal_protocol::{ClusterId, NodeId};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 mod shim;
+mod signature;
 
 use shim::Shim;
 
-/// Interval at which each node gossips with three others. It can be long, because nodes also gossip whenever they
-/// connect, and pings detect failures.
+/// Interval at which chitchat looks for nodes to forget.
 const INTERVAL: Duration = Duration::from_secs(30);
 
 /// Number of heartbeat intervals that the failure detector keeps for each node.
@@ -30,22 +30,23 @@ const PHI_WINDOW: usize = 100;
 /// Time for which a dead node or a removed key is remembered.
 const GRACE: Duration = Duration::from_secs(600);
 
-/// Capacity of the queues for received messages and for addresses to gossip with. Overflow is dropped, as gossip
+/// The key of a node's signed report.
+const REPORT_KEY: &str = "links";
+
+/// Capacity of the queues for received messages and for nodes to gossip with. Overflow is dropped, as gossip
 /// repeats itself.
 const INBOUND_MAX: usize = 64;
 
 /// Settings of [`Gossip`].
 #[derive(Debug, Clone)]
 pub struct GossipConfig {
-    pub node: NodeId,
+    pub key: NodeKey,
     /// Number that grows with every start of the process, so that peers can tell its present state from an earlier one.
     pub incarnation: u64,
     /// Address at which other nodes reach this one.
     pub advertise: SocketAddr,
     /// The cluster. Messages of other clusters are ignored.
     pub cluster: ClusterId,
-    /// Last known addresses of other members.
-    pub seeds: Vec<SocketAddr>,
 }
 
 /// Gossip could not start.
@@ -56,24 +57,35 @@ pub struct GossipError {
     pub reason: String,
 }
 
-/// The addresses that the other nodes advertise, each in its newest incarnation.
-pub type Advertised = BTreeMap<NodeId, SocketAddr>;
+/// What a node says of itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Advertisement {
+    pub address: SocketAddr,
+    /// The node's report; `None` if there is none with a valid signature, as before version 0.3.
+    pub report: Option<Arc<str>>,
+    /// The node's incarnation and the version of its keys.
+    version: (u64, u64),
+}
 
-/// Spreads the addresses of nodes. Dropping the last handle stops it.
+/// What the other nodes say of themselves, each in its newest incarnation.
+pub type Advertised = BTreeMap<NodeId, Advertisement>;
+
+/// Spreads the addresses and reports of nodes. Dropping the last handle stops it.
 #[derive(Debug, Clone)]
 pub struct Gossip {
-    targets: mpsc::Sender<SocketAddr>,
-    inbound: mpsc::Sender<(SocketAddr, Vec<u8>)>,
+    targets: mpsc::Sender<NodeId>,
+    report: watch::Sender<String>,
+    inbound: mpsc::Sender<(NodeId, Vec<u8>)>,
     is_paused: Arc<AtomicBool>,
     _stop: Arc<DropGuard>,
 }
 
 impl Gossip {
-    /// Starts gossiping. Messages to send go to `outbound`, with the advertised address of the receiver. They are
-    /// dropped while that channel is full. `known` gets the addresses whenever they change.
+    /// Starts gossiping. Messages to send go to `outbound`, with their receiver. They are dropped while that channel is
+    /// full. `known` gets what the others say whenever that changes.
     pub async fn spawn(
         config: GossipConfig,
-        outbound: mpsc::Sender<(SocketAddr, Vec<u8>)>,
+        outbound: mpsc::Sender<(NodeId, Vec<u8>)>,
         known: watch::Sender<Advertised>,
     ) -> Result<Self, GossipError> {
         let (inbound, receiver) = mpsc::channel(INBOUND_MAX);
@@ -81,13 +93,13 @@ impl Gossip {
         let is_paused = Arc::new(AtomicBool::new(false));
         let processed = Arc::new(Notify::new());
         let shim = Shim::new(config.advertise, (receiver, outbound), is_paused.clone(), processed.clone());
-        let me = config.node;
-        let chitchat = chitchat::spawn_chitchat(chitchat_config(config), Vec::new(), &shim)
+        let (report, reports) = watch::channel(String::new());
+        let chitchat = chitchat::spawn_chitchat(chitchat_config(&config), Vec::new(), &shim)
             .await
             .map_err(|error| GossipError { reason: format!("{error:#}") })?;
         let stop = CancellationToken::new();
-        tokio::spawn(run(me, chitchat, target_queue, processed, known, stop.clone()));
-        Ok(Self { targets, inbound, is_paused, _stop: Arc::new(stop.drop_guard()) })
+        tokio::spawn(run(config, chitchat, target_queue, reports, processed, known, stop.clone()));
+        Ok(Self { targets, report, inbound, is_paused, _stop: Arc::new(stop.drop_guard()) })
     }
 
     /// Pauses or resumes gossip. While paused, it neither sends nor receives.
@@ -95,27 +107,32 @@ impl Gossip {
         self.is_paused.store(is_paused, Ordering::Relaxed);
     }
 
-    /// Processes a message from the node that advertises `from`. Drops it if too many are waiting.
-    pub fn receive(&self, from: SocketAddr, bytes: Vec<u8>) {
+    /// Replaces this node's report.
+    pub fn publish(&self, report: String) {
+        self.report.send_replace(report);
+    }
+
+    /// Processes a message from a node. Drops it if too many are waiting.
+    pub fn receive(&self, from: NodeId, bytes: Vec<u8>) {
         if !self.is_paused.load(Ordering::Relaxed) {
             let _ = self.inbound.try_send((from, bytes));
         }
     }
 
-    /// Gossips with an address at once, for example after a node was linked.
-    pub fn gossip_with(&self, address: SocketAddr) {
-        let _ = self.targets.try_send(address);
+    /// Exchanges gossip with a linked node.
+    pub fn gossip_with(&self, node: NodeId) {
+        let _ = self.targets.try_send(node);
     }
 }
 
-fn chitchat_config(config: GossipConfig) -> ChitchatConfig {
-    let GossipConfig { node, incarnation, advertise, cluster, seeds } = config;
+fn chitchat_config(config: &GossipConfig) -> ChitchatConfig {
+    let GossipConfig { ref key, incarnation, advertise, cluster } = *config;
     ChitchatConfig {
-        chitchat_id: ChitchatId::new(node.to_string(), incarnation, advertise),
+        chitchat_id: ChitchatId::new(key.node_id().to_string(), incarnation, advertise),
         cluster_id: cluster.to_string(),
         gossip_interval: INTERVAL,
         listen_addr: advertise,
-        seed_nodes: seeds.iter().map(SocketAddr::to_string).collect(),
+        seed_nodes: Vec::new(),
         failure_detector_config: FailureDetectorConfig {
             sampling_window_size: PHI_WINDOW,
             initial_interval: INTERVAL * 2,
@@ -130,25 +147,32 @@ fn chitchat_config(config: GossipConfig) -> ChitchatConfig {
     }
 }
 
-/// Starts requested gossip rounds and publishes address changes until it is stopped.
+/// Starts requested exchanges and passes reports in both directions until it is stopped.
 async fn run(
-    me: NodeId,
+    config: GossipConfig,
     chitchat: ChitchatHandle,
-    mut targets: mpsc::Receiver<SocketAddr>,
+    mut targets: mpsc::Receiver<NodeId>,
+    mut reports: watch::Receiver<String>,
     processed: Arc<Notify>,
     known: watch::Sender<Advertised>,
     stop: CancellationToken,
 ) {
+    let me = config.key.node_id();
     loop {
         tokio::select! {
+            biased; // a new report comes before the exchanges that are to spread it
             () = stop.cancelled() => break,
-            address = targets.recv() => {
-                if address.is_none_or(|address| chitchat.gossip(address).is_err()) {
+            Ok(()) = reports.changed() => {
+                let signed = signature::sign(&config.key, config.incarnation, &reports.borrow_and_update());
+                chitchat.with_chitchat(|chitchat| chitchat.self_node_state().set(REPORT_KEY, &signed)).await;
+            }
+            node = targets.recv() => {
+                if node.is_none_or(|node| chitchat.gossip(shim::address_of(node)).is_err()) {
                     break;
                 }
             }
             () = processed.notified() => {
-                let now = chitchat.with_chitchat(|chitchat| advertised(me, chitchat.node_states().keys())).await;
+                let now = chitchat.with_chitchat(|chitchat| advertised(me, chitchat, &known.borrow())).await;
                 if *known.borrow() != now {
                     known.send_replace(now);
                 }
@@ -158,12 +182,23 @@ async fn run(
     let _ = chitchat.initiate_shutdown();
 }
 
-/// Returns the addresses in the identifiers of all incarnations that chitchat knows.
-fn advertised<'a>(me: NodeId, ids: impl Iterator<Item = &'a ChitchatId>) -> Advertised {
-    let mut ids: Vec<_> = ids.collect();
-    ids.sort_by_key(|id| id.generation_id);
-    let nodes = ids.into_iter().filter_map(|id| Some((id.node_id.parse().ok()?, id.gossip_advertise_addr)));
-    nodes.filter(|(node, _)| *node != me).collect()
+/// Returns what chitchat knows of the other nodes. Verifies only the reports that have changed since `before`.
+fn advertised(me: NodeId, chitchat: &Chitchat, before: &Advertised) -> Advertised {
+    let mut states: Vec<_> = chitchat.node_states().iter().collect();
+    states.sort_by_key(|(id, _)| id.generation_id);
+    let newest: BTreeMap<NodeId, _> =
+        states.into_iter().filter_map(|(id, state)| Some((id.node_id.parse().ok()?, (id, state)))).collect();
+    let others = newest.into_iter().filter(|(node, _)| *node != me).map(|(node, (id, state))| {
+        let version = (id.generation_id, state.max_version());
+        let report = match before.get(&node).filter(|before| before.version == version) {
+            Some(before) => before.report.clone(),
+            None => {
+                state.get(REPORT_KEY).and_then(|text| signature::verify(node, id.generation_id, text)).map(Arc::from)
+            }
+        };
+        (node, Advertisement { address: id.gossip_advertise_addr, report, version })
+    });
+    others.collect()
 }
 
 #[cfg(test)]

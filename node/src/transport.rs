@@ -12,7 +12,7 @@
 //!
 //! Members are dialled until there is a link. A link ends when its connection ends or when nothing was received on it
 //! for four seconds, or as long as the owner's patience with that node. Members that are *far* are dialled only when a
-//! stream to them is opened: see `event_loop/on_demand.rs`.
+//! stream to them is opened: see `event_loop/on_demand.rs`. Those that cannot be dialled get a relayed link.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,6 +23,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use shoal_control::core::AccessError;
+use shoal_control::dialer::Relays;
+use shoal_control::links::LinkSample;
 use shoal_control::view::{PathSample, ProbeOutcome};
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::token::{Role, RoleGrant};
@@ -34,6 +36,7 @@ use shoal_identity::{Membership, NodeKey};
 
 mod activity;
 mod behaviour;
+mod circuits;
 mod event_loop;
 mod framing;
 mod handshake;
@@ -41,6 +44,7 @@ mod handshake_limits;
 mod join;
 mod join_messages;
 mod link;
+mod mtu;
 mod multiaddr;
 mod protocols;
 mod rate_limiter;
@@ -48,6 +52,7 @@ mod secret;
 mod socket;
 mod state;
 mod stream;
+mod swarm;
 pub(crate) mod wire;
 
 pub use self::join_messages::{JOIN_PEERS_MAX, JoinRefusal, JoinReply, JoinRequest, Renewed};
@@ -117,7 +122,7 @@ pub enum TransportEvent {
     Incompatible { node: NodeId },
     /// A linked node sent a message.
     Message { from: NodeId, message: PeerMessage },
-    /// A linked node sent data on any stream, or part of a message. Reported a few times a second at most.
+    /// A linked node sent data on any stream, or part of a message; or a member has probed this node.
     DataReceived { from: NodeId },
     /// A new connection with an admitted node has measured the path to it. May come before the node's `Up`.
     PathMeasured { node: NodeId, sample: PathSample },
@@ -229,6 +234,8 @@ pub struct PeerInfo {
     pub address: SocketAddr,
     /// Address at the other end of the connection. If that node dialled, the port is one that its system chose.
     pub remote: SocketAddr,
+    /// The node through which the link leads, and whose address `remote` then is; `None` if the link is direct.
+    pub relay: Option<NodeId>,
     /// Round-trip time of the last ping; `None` before the first reply.
     pub round_trip: Option<Duration>,
 }
@@ -310,9 +317,14 @@ impl TransportHandle {
         }
     }
 
-    /// Returns the linked node that advertises an address.
-    pub fn node_at(&self, address: SocketAddr) -> Option<NodeId> {
-        self.peers().into_iter().find(|peer| peer.address == address).map(|peer| peer.node)
+    /// Returns the present state of all links.
+    pub fn sample_links(&self) -> BTreeMap<NodeId, LinkSample> {
+        self.shared.links().iter().map(|link| (link.node(), self.shared.sample(link))).collect()
+    }
+
+    /// Replaces the nodes through which members are dialled if a direct attempt fails.
+    pub fn set_relays(&self, relays: Relays) {
+        self.shared.change(|changes| changes.relays = Some(relays));
     }
 
     /// Replaces the members to keep links with. Those without a link are dialled until there is one. Links to other

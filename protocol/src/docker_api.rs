@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 mod error;
 pub mod frame;
 mod host_paths;
+mod links;
 mod network;
 mod node;
 mod object;
@@ -24,6 +25,7 @@ mod volume;
 
 pub use error::KnownError;
 pub use host_paths::{NodePaths, PathStatus};
+pub use links::{LinkPath, NodeLinks, PeerLink};
 pub use network::{Network, NetworkContainer, NetworkPeer, NetworkService, NetworkTask};
 pub use node::{Description, EngineDescription, ManagerStatus, Node, NodeState, NodeStatus, Plugin, Reachability};
 pub use object::{File, FileBody};

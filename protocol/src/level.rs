@@ -46,6 +46,12 @@ impl Level {
     /// Between nodes of this level, streams are framed, so a clean end differs from the loss of the peer.
     pub const FRAMED_STREAMS: Level = Level(4);
 
+    /// Nodes of this level relay links for each other, report on their links, and echo probes of the path MTU.
+    pub const RELAYS: Level = Level(4);
+
+    /// From this level on, the default heartbeat can be chosen ([`crate::spec::cluster::Dispatcher::is_chosen`]).
+    pub const CHOSEN_HEARTBEAT: Level = Level(4);
+
     /// From this level on, a cluster can wait for nodes with data
     /// ([`crate::spec::cluster::ClusterSpec::on_node_loss`]), and tasks that share a volume start on one node
     /// ([`crate::spec::volume_sharing`]).

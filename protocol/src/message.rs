@@ -164,6 +164,8 @@ pub enum PeerMessage {
         /// Sum of the records' hashes before they were restamped. A node with the same sum restamps its own copies.
         digest: u128,
     },
+    /// The sender's links, where gossip does not carry them: a JSON list of [`crate::docker_api::PeerLink`].
+    LinkReport(String),
 }
 
 /// The health of a member that is not alive, as a manager reports it.
@@ -215,6 +217,7 @@ impl PeerMessage {
             }
             Self::Write { write: Write::RaiseLevel { .. }, .. } | Self::Silent { .. } => Level(3),
             Self::Follow { .. } | Self::Absent { .. } | Self::Inherited { .. } => Level::STAR,
+            Self::LinkReport(_) => Level::RELAYS,
             Self::Write { .. }
             | Self::WriteReply { .. }
             | Self::Ping { .. }

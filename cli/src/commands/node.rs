@@ -1,6 +1,7 @@
 //! The commands `shoal node …`.
 
 mod inspect;
+mod links;
 pub(crate) mod ls;
 mod ps;
 mod rm;
@@ -25,6 +26,8 @@ pub(crate) enum NodeCommand {
     Ps(ps::PsArgs),
     /// Display detailed information on one or more nodes
     Inspect(inspect::InspectArgs),
+    /// List the links between nodes, with their paths, round trips and losses
+    Links(links::LinksArgs),
     /// Promote one or more nodes to manager in the swarm
     Promote(role::RoleArgs),
     /// Demote one or more nodes from manager in the swarm
@@ -43,6 +46,7 @@ impl NodeCommand {
             Self::Ls(args) => ls::run(client, args).await,
             Self::Ps(args) => ps::run(client, args).await,
             Self::Inspect(args) => inspect::run(client, args).await,
+            Self::Links(args) => links::run(client, args).await,
             Self::Promote(args) => role::run(client, args, Role::Manager).await,
             Self::Demote(args) => role::run(client, args, Role::Worker).await,
             Self::Update(args) => update::run(client, args).await,

@@ -1,7 +1,7 @@
 //! `shoal swarm update`, and the settings that it shares with `init`.
 
 use shoal_protocol::docker_api::Swarm;
-use shoal_protocol::spec::cluster::ClusterSpec;
+use shoal_protocol::spec::cluster::{ClusterSpec, Dispatcher};
 use shoal_protocol::spec::node_loss::{RESCHEDULE, WAIT};
 
 use super::unlock_key;
@@ -17,8 +17,8 @@ pub(crate) struct SettingsArgs {
     /// Validity period for node certificates (ns|us|ms|s|m|h) (default 2160h0m0s)
     #[arg(long, value_name = "DURATION")]
     cert_expiry: Option<Nanos>,
-    /// Dispatcher heartbeat period (ns|us|ms|s|m|h): a silent node fails after three of them; at the default, sooner on
-    /// a steady LAN (default 5s)
+    /// Dispatcher heartbeat period (ns|us|ms|s|m|h): a silent node fails after three of them; 0s goes back to the
+    /// default (default 5s, and less on a steady LAN)
     #[arg(long, value_name = "DURATION")]
     dispatcher_heartbeat: Option<Nanos>,
     /// Action for a task with data on a node that fails, unless its service has one: wait until the node returns or is
@@ -34,7 +34,7 @@ impl SettingsArgs {
     /// Copies the given settings into a spec.
     pub(crate) fn apply(&self, spec: &mut ClusterSpec) {
         set(&mut spec.ca_config.node_cert_expiry, self.cert_expiry.map(|expiry| expiry.0));
-        set(&mut spec.dispatcher.heartbeat_period, self.dispatcher_heartbeat.map(|period| period.0));
+        set(&mut spec.dispatcher, self.dispatcher_heartbeat.map(|period| Dispatcher::choose(period.0)));
         set(&mut spec.on_node_loss, self.on_node_loss.clone());
         let limit = &mut spec.orchestration.task_history_retention_limit;
         *limit = self.task_history_limit.or(*limit);

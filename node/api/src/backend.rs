@@ -15,7 +15,7 @@ use shoal_containers::driver::{DriverError, ImageInfo, LogLine, LogQuery, Proces
 use shoal_containers::moves::Moves;
 use shoal_control::overlay::Attachment;
 use shoal_identity::{Backup, Purpose, UnlockKey};
-use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
+use shoal_protocol::docker_api::{ContainerStats, JoinTokens, PeerLink, TaskReachability};
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::ClusterSettings;
 use shoal_protocol::spec::Availability;
@@ -202,6 +202,9 @@ pub trait ShoalBackend {
 
     /// Returns the service that moves volumes between nodes. Fails with [`ApiError::not_in_cluster`] outside a cluster.
     async fn volume_moves(&self) -> Result<Arc<Moves>, ApiError>;
+
+    /// Returns the links that this node has or should have.
+    async fn links(&self) -> Result<Vec<PeerLink>, ApiError>;
 
     /// Checks how this node's containers reach the tasks of a service, or of all services for `None`, through their
     /// shared networks.

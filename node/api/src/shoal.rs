@@ -12,6 +12,7 @@ use crate::swarm::services::resolve_image;
 pub(crate) mod built_images;
 mod host_paths;
 mod layers;
+mod links;
 pub(crate) mod network_check;
 pub(crate) mod page;
 mod recovery;
@@ -28,6 +29,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/page/log/{id}", get(page::show_log))
         .route("/shoal/paths", get(host_paths::list))
         .route("/shoal/status", get(status::status))
+        .route("/shoal/links", get(links::list))
         .route("/shoal/networks/check", get(network_check::check))
         .route("/shoal/stats", get(stats::list))
         .route("/shoal/layers/{digest}", get(layers::layer))

@@ -525,6 +525,10 @@ impl ShoalBackend for FakeBackend {
         Err(ApiError::unsupported("moving volumes"))
     }
 
+    async fn links(&self) -> Result<Vec<shoal_protocol::docker_api::PeerLink>, ApiError> {
+        Ok(Vec::new())
+    }
+
     async fn check_networks(&self, service: Option<String>) -> Result<Vec<TaskReachability>, ApiError> {
         if service.as_deref() == Some("silent") {
             return std::future::pending().await;

@@ -7,6 +7,8 @@
 //!
 //! An *on-demand* member has no permanent link. It is dialled once for each request.
 //!
+//! A member that cannot be dialled is tried through a relay. While its link is relayed, direct attempts go on slowly.
+//!
 //! Attempts that are refused become rarer, and all failed ones together draw on a [`TokenBucket`]. The caller makes the
 //! connections and reports how each attempt ended. Time is an argument.
 
@@ -21,8 +23,11 @@ use shoal_protocol::{NodeId, Time};
 use crate::backoff;
 use crate::token_bucket::TokenBucket;
 
+mod relays;
 #[cfg(test)]
 mod tests;
+
+pub use relays::Relays;
 
 /// Timeout for a TCP connect. Linux retransmits the SYN after a second, so each attempt sends two, and a member is
 /// found within a second after its network is back.
@@ -39,6 +44,9 @@ const BACKOFF_MAX: Duration = Duration::from_millis(700);
 
 /// Upper bound on the backoff if the member answers but one end does not admit the other.
 const REFUSED_BACKOFF_MAX: Duration = Duration::from_secs(5);
+
+/// Upper bound on the backoff while the member is linked through a relay.
+const RELAYED_BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 /// Upper bound on the jitter that is added to each backoff, so that two nodes that lost their link do not dial at the
 /// same moment.
@@ -78,9 +86,10 @@ pub struct Dialer {
     targets: BTreeMap<NodeId, Target>,
     on_demand: BTreeSet<NodeId>,
     rate_limit: TokenBucket,
+    relays: Relays,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Target {
     addresses: Vec<SocketAddr>,
     /// Number of attempts so far, which selects the next address round-robin.
@@ -88,7 +97,13 @@ struct Target {
     failures: u32,
     /// The address that is being dialled, and since when.
     attempt: Option<(SocketAddr, Time)>,
+    /// The address of the last attempt that succeeded.
+    reached_at: Option<SocketAddr>,
     is_linked: bool,
+    /// True if the present link is relayed, or the last one was.
+    is_relayed: bool,
+    /// Number of failed attempts through relays, which selects the next one round-robin.
+    relay_failures: usize,
     /// True if the member should be dialled. False only for an on-demand member that nothing has requested.
     should_dial: bool,
     due: Time,
@@ -96,7 +111,7 @@ struct Target {
 
 impl Target {
     fn is_waiting(&self) -> bool {
-        self.should_dial && !self.is_linked && self.attempt.is_none()
+        self.attempt.is_none() && if self.is_linked { self.is_relayed } else { self.should_dial }
     }
 
     fn next_address(&self) -> SocketAddr {
@@ -119,6 +134,7 @@ impl Dialer {
             targets: BTreeMap::new(),
             on_demand: BTreeSet::new(),
             rate_limit,
+            relays: Relays::default(),
         }
     }
 
@@ -149,8 +165,7 @@ impl Dialer {
                     let is_linked = is_linked(node);
                     let due = now + self.head_start(node);
                     let should_dial = !self.on_demand.contains(&node);
-                    let target =
-                        Target { addresses, tried: 0, failures: 0, attempt: None, is_linked, should_dial, due };
+                    let target = Target { addresses, is_linked, should_dial, due, ..Target::default() };
                     self.targets.insert(node, target);
                 }
             }
@@ -246,8 +261,10 @@ impl Dialer {
         let backoff_max = match outcome {
             Outcome::Admitted | Outcome::SimultaneousOpen => {
                 target.due = now + BACKOFF_MAX + jitter;
+                target.reached_at = Some(address);
                 return;
             }
+            Outcome::Refused | Outcome::Failed if target.is_linked && target.is_relayed => RELAYED_BACKOFF_MAX,
             Outcome::Refused => REFUSED_BACKOFF_MAX,
             Outcome::Failed => BACKOFF_MAX,
         };
@@ -264,10 +281,11 @@ impl Dialer {
         }
     }
 
-    /// Records a new link, whichever side dialled.
+    /// Records a new direct link, whichever side dialled.
     pub fn linked(&mut self, node: NodeId) {
         if let Some(target) = self.targets.get_mut(&node) {
             (target.is_linked, target.should_dial, target.failures) = (true, !self.on_demand.contains(&node), 0);
+            target.is_relayed = false;
         }
     }
 
@@ -276,6 +294,9 @@ impl Dialer {
         let delay = self.head_start(node) + self.jitter() / 8;
         if let Some(target) = self.targets.get_mut(&node) {
             (target.is_linked, target.due) = (false, now + delay);
+            if let Some(index) = target.addresses.iter().position(|address| Some(*address) == target.reached_at) {
+                target.tried = index;
+            }
         }
     }
 

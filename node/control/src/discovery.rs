@@ -244,7 +244,7 @@ impl Discovery {
 }
 
 /// Returns whether an address can belong to a node at all.
-fn is_dialable(address: SocketAddr) -> bool {
+pub(crate) fn is_dialable(address: SocketAddr) -> bool {
     let is_broadcast = matches!(address.ip(), IpAddr::V4(ip) if ip.is_broadcast());
     address.port() != 0 && !address.ip().is_unspecified() && !address.ip().is_multicast() && !is_broadcast
 }

@@ -19,6 +19,7 @@ pub mod findings;
 pub mod flows;
 pub mod images;
 pub mod lease;
+pub mod links;
 pub mod load_balancer;
 pub mod orchestrator;
 pub mod overlay;

@@ -148,7 +148,7 @@ pub struct View {
     /// The paths to members and to connected nodes.
     paths: BTreeMap<NodeId, Path>,
     measurements: TokenBucket,
-    /// The cluster's heartbeat period; zero stands for the default.
+    /// The heartbeat period that a user has chosen; zero if there is none.
     heartbeat: Duration,
     voters: BTreeSet<NodeId>,
     topology: Topology,
@@ -282,7 +282,12 @@ impl View {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         peer.departed_at = None;
         match peer.health {
-            Health::Alive => self.suspect(node, now),
+            Health::Alive => {
+                self.suspect(node, now);
+                if let Some(suspicion) = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut()) {
+                    suspicion.has_hung_up = true;
+                }
+            }
             // Its address may refuse by now.
             Health::Suspect if peer.suspicion.as_ref().is_some_and(|suspicion| suspicion.is_in_grace) => {
                 self.start_probe_round(node, now)

@@ -6,7 +6,7 @@
 //! local process may send some.
 
 use std::collections::VecDeque;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -16,6 +16,7 @@ use async_trait::async_trait;
 use chitchat::ChitchatEnvelope;
 use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport, UdpSocket};
 use parking_lot::Mutex;
+use shoal_protocol::NodeId;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
@@ -28,7 +29,18 @@ const DATAGRAM_BYTES_MAX: usize = 65_507;
 
 const LOOPBACK: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-type Frame = (SocketAddr, Vec<u8>);
+type Frame = (NodeId, Vec<u8>);
+
+/// Returns the address by which chitchat names a partner: its ID, with port 0. Real addresses would not do, as nodes
+/// behind two NATs may have the same.
+pub(super) fn address_of(node: NodeId) -> SocketAddr {
+    (Ipv6Addr::from_bits(node.0), 0).into()
+}
+
+fn node_at(address: SocketAddr) -> Option<NodeId> {
+    let SocketAddr::V6(address) = address else { return None };
+    (address.port() == 0).then(|| NodeId(address.ip().to_bits()))
+}
 
 /// The transport, from which chitchat opens its only socket.
 pub(super) struct Shim {
@@ -87,7 +99,7 @@ struct ShimSocket {
     is_paused: Arc<AtomicBool>,
     processed: Arc<Notify>,
     /// The sender of the frame that is being decoded. A field, as a call of `recv` may be cancelled half way.
-    decoding: Option<SocketAddr>,
+    decoding: Option<NodeId>,
     decoded: VecDeque<RecvOutcome>,
     buffer: Vec<u8>,
 }
@@ -99,9 +111,10 @@ impl Socket for ShimSocket {
     }
 
     async fn send(&mut self, to: SocketAddr, envelope: ChitchatEnvelope) -> anyhow::Result<SendOutcome> {
-        if self.is_paused.load(Ordering::Relaxed) {
+        // The rounds that chitchat starts by itself go to real addresses, regardless of links, and are dropped here.
+        let Some(to) = node_at(to).filter(|_| !self.is_paused.load(Ordering::Relaxed)) else {
             return Ok(SendOutcome { num_bytes_sent: 0 });
-        }
+        };
         // An error would end gossip for good, so a failure loses only this message.
         let sent = match self.codec.send(self.raw_address, envelope).await {
             Ok(sent) => sent,
@@ -139,12 +152,12 @@ impl Socket for ShimSocket {
                 Ok(Ok(outcome)) if outcome.from_addr != self.raw_address => {} // From another local process, so it is ignored.
                 Ok(Ok(outcome)) => {
                     self.decoding = None;
-                    self.decoded.push_back(RecvOutcome { from_addr: from, ..outcome });
+                    self.decoded.push_back(RecvOutcome { from_addr: address_of(from), ..outcome });
                 }
                 Ok(Err(error)) => return Err(error),
                 Err(_) => {
                     self.decoding = None;
-                    tracing::debug!(address = %from, "failed to decode a gossip message");
+                    tracing::debug!(node = %from, "failed to decode a gossip message");
                 }
             }
         }

@@ -26,7 +26,7 @@ use shoal_control::core::{Control, Event};
 use shoal_control::findings::Findings;
 use shoal_control::renewal::Validity;
 use shoal_identity::{Backup, Purpose, UnlockKey};
-use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
+use shoal_protocol::docker_api::{ContainerStats, JoinTokens, PeerLink, TaskReachability};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
@@ -227,12 +227,14 @@ impl SnapshotBackend for NodeBackend {
         );
         let certificate = *shells.certificate.borrow();
         let peers = shells.transport.peers();
+        let links = self.event_loop.read_member(|member| Ok(member.link_findings())).await?;
         self.read_control(move |control, now| {
             let link = |peer: PeerInfo| {
                 let patience = control.nodes().patience(peer.node, now.time);
                 (peer.node, LinkFacts { address: peer.remote, round_trip: peer.round_trip, patience })
             };
-            let report = status(control, &peers.into_iter().map(link).collect(), shells_say, certificate, now);
+            let report =
+                status(control, &peers.into_iter().map(link).collect(), shells_say, certificate, now).with(links);
             let mut findings = Findings::default();
             if let Some(message) = control.overdue_rotation(now.time) {
                 findings.problem("key-rotation", message);
@@ -397,6 +399,10 @@ impl ShoalBackend for NodeBackend {
 
     async fn volume_moves(&self) -> Result<Arc<Moves>, ApiError> {
         self.shells().await?.moves.ok_or_else(no_volumes)
+    }
+
+    async fn links(&self) -> Result<Vec<PeerLink>, ApiError> {
+        Ok(self.event_loop.read_member(|member| Ok(member.links.table.own())).await?)
     }
 
     async fn check_networks(&self, service: Option<String>) -> Result<Vec<TaskReachability>, ApiError> {

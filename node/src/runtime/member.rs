@@ -26,12 +26,12 @@ use super::metrics::Telemetry;
 use super::shells::Shells;
 use crate::agent::AgentHandle;
 use crate::disk::KnownPeer;
-use crate::gossip::{Advertised, Gossip};
 use crate::ingress::IngressHandle;
 use crate::transport::{JoinRefusal, JoinReply, JoinRequest, Priority, TransportEvent, TransportHandle};
 
 pub(super) mod drain;
 pub(super) mod event_publisher;
+pub(super) mod link_state;
 pub(super) mod peer_discovery;
 pub(super) mod persist;
 mod port_errors;
@@ -39,6 +39,7 @@ mod transport_events;
 
 use drain::Drainer;
 use event_publisher::EventPublisher;
+use link_state::LinkState;
 use peer_discovery::PeerDiscovery;
 use port_errors::by_number;
 
@@ -50,7 +51,7 @@ pub(super) enum MemberEvent {
     Event(Event),
     Transport(TransportEvent),
     Driver(TaskId, DriverReport),
-    /// Gossip has changed the known addresses.
+    /// Gossip has changed the known addresses or reports.
     Gossip,
     /// A node announced itself on the local link. The announcement is not authenticated.
     Announcement(NodeId, SocketAddr),
@@ -111,7 +112,7 @@ pub(super) struct Member {
     pub(super) publisher: EventPublisher,
     pub(super) membership: Membership,
     pub(super) transport: TransportHandle,
-    pub(super) gossip: Gossip,
+    pub(super) links: LinkState,
     pub(super) discovery: PeerDiscovery,
     pub(super) renewer: Renewer,
     pub(super) drainer: Drainer,
@@ -130,7 +131,6 @@ pub(super) struct Member {
     pub(super) incarnations: BTreeMap<NodeId, u64>,
     pub(super) driver_reports: mpsc::Receiver<(TaskId, DriverReport)>,
     pub(super) file_requests: mpsc::Receiver<FileRequest>,
-    pub(super) gossiped: watch::Receiver<Advertised>,
     pub(super) port_errors: watch::Receiver<BTreeMap<PublishedPort, String>>,
     pub(super) volumes: watch::Receiver<BTreeMap<String, Option<NodeId>>>,
     pub(super) waiters: Waiters,
@@ -162,7 +162,7 @@ impl Member {
                 report.map_or(MemberEvent::ShellStopped("agent"), |(task, report)| MemberEvent::Driver(task, report))
             }
             Some(request) = self.file_requests.recv() => MemberEvent::File(request),
-            changed = self.gossiped.changed() => changed.map_or(MemberEvent::ShellStopped("gossip"), |()| MemberEvent::Gossip),
+            changed = self.links.gossiped.changed() => changed.map_or(MemberEvent::ShellStopped("gossip"), |()| MemberEvent::Gossip),
             (node, address) = self.discovery.next() => MemberEvent::Announcement(node, address),
             renewed = self.renewer.next() => MemberEvent::Renewed(Box::new(renewed)),
             answer = self.drainer.next() => MemberEvent::Drain(answer),
@@ -228,13 +228,6 @@ impl Member {
         Ok(())
     }
 
-    /// Applies the gossiped addresses of nodes that are not connected. An address from a live link takes precedence.
-    fn apply_gossip(&mut self) {
-        let mut advertised = self.gossiped.borrow_and_update().clone();
-        advertised.retain(|node, _| !self.control.nodes().connected().contains_key(node));
-        advertised.into_iter().for_each(|(node, address)| self.handle(Event::Address { node, address }));
-    }
-
     /// Starts a write for a client of the API.
     pub(super) fn write(&mut self, write: Write, reply: oneshot::Sender<Result<Written, WriteError>>) {
         // The disk is checked again, because a user may just have freed space.
@@ -262,6 +255,7 @@ impl Member {
     /// Performs the pending actions of `Control`. Returns a reason if the member has to stop.
     pub(super) async fn perform_actions(&mut self) -> Option<StopReason> {
         self.handle_discovery(discovery::Event::Tick);
+        self.update_links_if_due();
         self.renew_if_due();
         self.request_drain_if_due();
         let mut stop_reason = None;
@@ -289,7 +283,7 @@ impl Member {
                 Action::OpenNetworks(attachments) => self.open_networks(attachments),
                 Action::Routes { ingress, host } => self.ingress.apply(ingress, host),
                 Action::Peers { known, far, is_star, banned } => {
-                    self.gossip.set_paused(is_star);
+                    self.links.gossip.set_paused(is_star);
                     self.set_peers(known, far, banned);
                 }
                 Action::Trust(trust) => self.set_trust(trust),
@@ -385,18 +379,9 @@ impl Member {
             tokio::task::spawn_blocking(move || moves.handle_removed_nodes(&gone)); // writes to the disk
         }
         self.transport.set_banned(banned);
-        let near = || known.iter().filter(|(node, _)| !far.contains(node));
-        self.handle_discovery(discovery::Event::Members {
-            near: near().map(|(node, _)| *node).collect(),
-            far: far.clone(),
-        });
-        let address_book: Vec<_> =
-            near().map(|(id, addresses)| KnownPeer { id: *id, addresses: addresses.clone() }).collect();
-        if *self.peers.borrow() != address_book {
-            self.peers.send_replace(address_book);
-        }
-        self.transport.set_far(far);
-        self.transport.set_peers(known);
+        let near = known.keys().filter(|node| !far.contains(node)).copied().collect();
+        self.handle_discovery(discovery::Event::Members { near, far: far.clone() });
+        self.set_addresses(known, far);
     }
 
     /// Requests to be drained or resumed, if that is due.

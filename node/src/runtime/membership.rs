@@ -19,12 +19,11 @@ use shoal_control::task::DriverReport;
 use shoal_identity::{IdentityError, Membership, NodeKey, create_cluster};
 use shoal_network::overlay::Overlay;
 use shoal_protocol::catalog::HistoryReport;
-use shoal_protocol::message::PeerMessage;
 use shoal_protocol::record::{Key, Record};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::value::{ClusterObject, NodeStatus, Value};
 use shoal_protocol::{ClusterId, NodeId, TaskId, WallTime};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 
 use super::built_images::FromManagers;
 use super::command::MembershipError;
@@ -32,6 +31,7 @@ use super::keys::fetcher;
 use super::keys::renewal::Renewer;
 use super::member::drain::Drainer;
 use super::member::event_publisher::EventPublisher;
+use super::member::link_state::LinkState;
 use super::member::peer_discovery::PeerDiscovery;
 use super::member::{EVENTS_MAX, Member, Waiters, persist};
 use super::shells::{Shells, TransportTunnels};
@@ -41,9 +41,9 @@ use crate::agent::{Agent, AgentHandle};
 use crate::config::DriverChoice;
 use crate::connection_tracker::ConnectionTracker;
 use crate::disk::Batch;
-use crate::gossip::{Advertised, Gossip, GossipConfig};
+use crate::gossip::GossipConfig;
 use crate::ingress::{self, CONNECTIONS_MAX, Ingress, IngressConfig, IngressHandle};
-use crate::transport::{self, Priority, TransportConfig, TransportEvent, TransportHandle};
+use crate::transport::{self, TransportConfig, TransportEvent, TransportHandle};
 
 mod autolock;
 mod join;
@@ -55,9 +55,6 @@ pub(super) use autolock::LockedState;
 pub(super) use join::{JoinResult, PendingJoin, wait_for_join};
 pub(super) use leave::{CLEANUP_TIMEOUT, LeavePhase};
 pub(super) use storage::StoredState;
-
-/// Upper bound on queued frames of gossip. Further ones are dropped, which is safe as gossip repeats itself.
-const GOSSIP_MAX: usize = 64;
 
 /// The initial state of a membership.
 pub(super) struct InitialState {
@@ -151,7 +148,7 @@ impl Daemon {
         let expires = expiry(&start.membership, &start.key.public_key())?;
         let opened = self.open_transport(start.key.clone(), &start.membership, start.transport).await;
         let (transport, transport_events) = undo_on_error(opened, driver.as_ref(), is_new && !start.restarted).await?;
-        let (gossip, gossiped) = self.start_gossip(node, cluster, &start.addresses, &transport).await?;
+        let links = self.start_links(start.key.clone(), cluster, &transport).await?;
         let now = clock::now();
         let seed = self.incarnation ^ node.0 as u64 ^ now.wall.0;
         let discovery =
@@ -193,7 +190,7 @@ impl Daemon {
             renewer,
             drainer: Drainer::new(node, clock::now().time),
             transport,
-            gossip,
+            links,
             discovery,
             router: self.router.clone(),
             agent,
@@ -204,7 +201,6 @@ impl Daemon {
             transport_events,
             driver_reports,
             file_requests,
-            gossiped,
             waiters: Waiters::default(),
         };
         self.install_member(member, cluster, found);
@@ -304,25 +300,14 @@ impl Daemon {
         Ok((self.links.runtime().spawn(transport::spawn(config, sender)).await??, events))
     }
 
-    async fn start_gossip(
+    async fn start_links(
         &self,
-        node: NodeId,
+        key: NodeKey,
         cluster: ClusterId,
-        addresses: &BTreeMap<NodeId, BTreeSet<SocketAddr>>,
         transport: &TransportHandle,
-    ) -> anyhow::Result<(Gossip, watch::Receiver<Advertised>)> {
-        let (known, receiver) = watch::channel(Advertised::new());
-        let (outbound, frames) = mpsc::channel(GOSSIP_MAX);
-        let config = GossipConfig {
-            node,
-            incarnation: self.incarnation,
-            advertise: self.addresses.advertised,
-            cluster,
-            seeds: addresses.values().flatten().copied().collect(),
-        };
-        let gossip = Gossip::spawn(config, outbound, known).await?;
-        tokio::spawn(send_gossip(frames, transport.clone()));
-        Ok((gossip, receiver))
+    ) -> anyhow::Result<LinkState> {
+        let config = GossipConfig { key, incarnation: self.incarnation, advertise: self.addresses.advertised, cluster };
+        Ok(LinkState::start(config, transport.clone(), self.metrics.links.clone()).await?)
     }
 
     fn start_ingress(
@@ -383,15 +368,6 @@ fn expiry(membership: &Membership, public_key: &[u8; 32]) -> Result<WallTime, Id
         tracing::warn!(%expires, "this node's certificate has expired; a manager renews it if the clocks are right and the cluster still lists this node");
     }
     Ok(expires)
-}
-
-/// Sends gossip frames to the connected nodes that they are for.
-async fn send_gossip(mut frames: mpsc::Receiver<(SocketAddr, Vec<u8>)>, transport: TransportHandle) {
-    while let Some((address, bytes)) = frames.recv().await {
-        if let Some(node) = transport.node_at(address) {
-            transport.send(node, &PeerMessage::Gossip(bytes), Priority::Bulk);
-        }
-    }
 }
 
 /// Returns the wall clock's time, by which certificates expire.

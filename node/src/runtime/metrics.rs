@@ -1,5 +1,6 @@
 //! Prometheus metrics and log messages about `Control` and the links. The counters outlive a membership.
 
+pub(super) mod links;
 pub(super) mod node_health;
 
 use std::collections::BTreeMap;
@@ -22,12 +23,14 @@ use shoal_protocol::{NodeId, Time};
 
 use crate::disk::Disk;
 use crate::ingress::metrics::IngressMetrics;
+use links::LinkMetrics;
 use node_health::HealthMetrics;
 
 /// The metrics of all shells since the daemon started.
 pub(super) struct ShellMetrics {
     pub(super) ingress: Arc<IngressMetrics>,
     pub(super) health: HealthMetrics,
+    pub(super) links: LinkMetrics,
     pub(super) driver: DriverMetrics,
     pub(super) overlay: OverlayMetrics,
     pub(super) member: MemberMetrics,
@@ -42,6 +45,7 @@ impl ShellMetrics {
         Self {
             ingress,
             health: HealthMetrics::register(registry),
+            links: LinkMetrics::register(registry),
             driver: DriverMetrics::register(registry),
             overlay: OverlayMetrics::register(registry),
             member: MemberMetrics::register(registry, incarnation),

@@ -31,7 +31,7 @@ pub(super) async fn call_peer(
     Ok(response.map(axum::body::Body::new))
 }
 
-/// Returns true if a peer may send this request. Any node may drain or resume itself, and read task statistics, network
+/// Returns true if a peer may send this request. Any node may drain or resume itself, and read links, usage, network
 /// checks, layers by digest, the built images of its tasks, the list of volumes, volumes offered to it, and task logs
 /// (a worker only those of its own services). Managers may also list and load images, manage volumes, and exec, attach
 /// or copy files in task containers. Everything else goes through the replicated state or a lease holder.
@@ -43,7 +43,9 @@ fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
     let move_step = path.strip_prefix("/shoal/moves/").and_then(|rest| rest.split_once('/')).map(|(_, step)| step);
     match *method {
         Method::GET | Method::HEAD | Method::PUT if task_route == Some("archive") => is_manager,
-        Method::GET if matches!(path, "/shoal/networks/check" | "/shoal/stats" | "/shoal/volumes") => true,
+        Method::GET if matches!(path, "/shoal/links" | "/shoal/networks/check" | "/shoal/stats" | "/shoal/volumes") => {
+            true
+        }
         Method::GET if matches!(path, "/shoal/paths" | "/shoal/tagged") => is_manager,
         Method::GET if path.starts_with("/shoal/layers/") || task_route == Some("image") => true,
         Method::GET => task_route == Some("logs") || is_manager && (is_volume || is_exec || path == "/shoal/images"),
@@ -80,6 +82,7 @@ mod tests {
     fn peers_may_call_only_allowed_routes() {
         for (method, path, manager, want) in [
             (Method::GET, "/tasks/abc/logs", false, true),
+            (Method::GET, "/shoal/links", false, true),
             (Method::GET, "/shoal/networks/check", false, true),
             (Method::GET, "/shoal/stats", false, true),
             (Method::GET, "/shoal/paths", true, true),

@@ -8,31 +8,29 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
-use libp2p::core::transport::timeout::TransportTimeout;
-use libp2p::core::upgrade::Version;
-use libp2p::core::{ConnectedPoint, Transport};
-use libp2p::swarm::{self, ConnectionId, NetworkBehaviour, Stream, StreamProtocol, Swarm};
-use libp2p::{PeerId, connection_limits, noise, tcp, yamux};
-use shoal_control::dialer::{DIAL_TIMEOUT, Dialer, HANDSHAKE_TIMEOUT};
+use libp2p::PeerId;
+use libp2p::core::ConnectedPoint;
+use libp2p::swarm::{self, ConnectionId, Stream, StreamProtocol, Swarm};
+use shoal_control::dialer::{Dialer, HANDSHAKE_TIMEOUT};
 use shoal_control::quota::Limits;
 use shoal_control::view::ProbeOutcome;
-use shoal_identity::{Certificate, NodeKey};
+use shoal_identity::Certificate;
 use shoal_network::fair_semaphore::{FairSemaphore, Permit};
+use shoal_network::netlink_monitor::NetlinkMonitor;
 use shoal_protocol::{Level, NodeId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::Instant as TokioInstant;
 
-use super::behaviour::{OpenReply, Streams};
+use super::behaviour::OpenReply;
+use super::circuits::Circuits;
 use super::handshake::Outcome;
-use super::handshake_limits::HandshakeLimits;
 use super::link::{Link, Peer};
-use super::multiaddr::{multiaddr, public_key, socket_address};
-use super::protocols::{API, CONTROL, DATAGRAMS, FRAMED, HELLO, JOIN, PACKETS, RENEW, SECRET, TUNNEL, names};
+use super::multiaddr::{multiaddr, public_key, relay_of, socket_address};
 use super::rate_limiter::RateLimiter;
-use super::socket::Sockets;
 use super::state::{Admission, SharedState};
 use super::stream::PeerStream;
+use super::swarm::{Behaviour, BehaviourEvent, build_swarm};
 use super::wire::Purpose;
 use super::{Refusal, TransportConfig, TransportError, TransportEvent};
 
@@ -41,6 +39,7 @@ mod connection;
 mod dial;
 mod link_streams;
 mod on_demand;
+pub(super) mod relay;
 mod stalls;
 
 pub(crate) use admission::outdated_message;
@@ -49,28 +48,6 @@ use dial::Dial;
 
 /// Time that a connecting node has to complete the handshake or to begin to join.
 const ADMISSION_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
-
-/// Maximum number of a connection's streams whose protocol is being negotiated. More are reset.
-const NEGOTIATING_MAX: usize = 64;
-
-/// Maximum number of concurrent dials. More fail and are tried again later.
-const DIALS_MAX: u32 = 128;
-
-/// Maximum number of connections with one peer: both sides may dial at once, and each may probe.
-const PER_PEER_MAX: u32 = 8;
-
-/// Maximum number of connections. More are refused.
-const CONNECTIONS_MAX: u32 = 4096;
-
-/// Number of streams on one connection from which yamux ends it; see [`super::link::STREAMS`].
-///
-/// Yamux has 1 GiB for the receive windows of a connection, reserves 256 KiB for each allowed stream, and lets windows
-/// grow by the rest. libp2p exposes only this number, so it is derived from that rest.
-const YAMUX_STREAMS_MAX: usize = ((1 << 30) - WINDOW_GROWTH_BYTES_MAX) / (256 << 10);
-
-/// Upper bound on the bytes by which the receive windows of one connection grow together. Half of a window is in
-/// flight at least, so this is enough for 500 Mbit/s at a round trip of 120 ms.
-const WINDOW_GROWTH_BYTES_MAX: usize = 16 << 20;
 
 /// Limits on concurrent joins, in total and per IPv4 address or IPv6 /64. Further nodes are told to retry.
 pub(super) const JOINS: Limits = Limits::new(16, 8);
@@ -96,8 +73,8 @@ pub(super) enum Command {
     Link { node: NodeId, reply: oneshot::Sender<()> },
     /// Dials a new connection and replies whether the node completes a handshake.
     Probe { node: NodeId, address: SocketAddr, reply: oneshot::Sender<ProbeOutcome> },
-    /// Dials a node in order to join.
-    Join { address: SocketAddr, reply: oneshot::Sender<io::Result<(PeerId, ConnectionId)>> },
+    /// Dials a connection that will carry no link, in order to join or to probe the path MTU.
+    Connect { address: SocketAddr, reply: oneshot::Sender<io::Result<(PeerId, ConnectionId)>> },
     /// Closes a connection.
     Close { connection: ConnectionId },
 }
@@ -114,25 +91,21 @@ enum TaskEvent {
     LinkEnded { link: Arc<Link>, violation: Option<String> },
     /// The link to a node is stalled.
     LinkStalled(NodeId),
+    /// A linked node asks for a circuit.
+    Hop(relay::Hop),
     /// A joining node was served.
     JoinServed { connection: ConnectionId, source: IpAddr, admitted: bool },
     /// The connection is not needed any more.
     Close(ConnectionId),
 }
 
-#[derive(NetworkBehaviour)]
-#[behaviour(prelude = "libp2p::swarm::derive_prelude")]
-pub(super) struct Behaviour {
-    limits: connection_limits::Behaviour,
-    handshakes: HandshakeLimits,
-    pub(super) streams: Streams,
-}
-
 type Libp2pEvent = swarm::SwarmEvent<BehaviourEvent>;
 
 struct EventLoop {
     swarm: Swarm<Behaviour>,
-    sockets: Sockets,
+    circuits: Circuits,
+    /// The circuits that this node relays, by the node that asked.
+    relayed: FairSemaphore<NodeId>,
     shared: Arc<SharedState>,
     events: mpsc::Sender<TransportEvent>,
     outbox: VecDeque<(TransportEvent, Permit<NodeId>)>,
@@ -177,8 +150,8 @@ pub(super) fn start(
     let admission = Admission::new(membership)?;
     let incarnation = u64::from_le_bytes(shoal_identity::random()?);
     let shared = SharedState::new(key.public_key(), listen, advertise, incarnation, clock, admission);
-    let sockets = Sockets::default();
-    let mut swarm = build_swarm(&key, sockets.clone())?;
+    let circuits = Circuits::default();
+    let mut swarm = build_swarm(&key, shared.sockets.clone(), circuits.clone())?;
     swarm
         .listen_on(multiaddr(listen))
         .map_err(|error| TransportError::Listen { address: listen, source: io::Error::other(error) })?;
@@ -192,7 +165,8 @@ pub(super) fn start(
     let (task_events, task_receiver) = mpsc::channel(TASK_EVENTS_MAX);
     let service = EventLoop {
         swarm,
-        sockets,
+        circuits,
+        relayed: FairSemaphore::new(relay::CIRCUITS),
         shared: shared.clone(),
         events,
         outbox: VecDeque::new(),
@@ -218,42 +192,10 @@ pub(super) fn start(
     Ok(shared)
 }
 
-/// Creates libp2p's `Swarm`, which does not listen yet.
-pub(super) fn build_swarm(key: &NodeKey, sockets: Sockets) -> Result<Swarm<Behaviour>, TransportError> {
-    let pair = key.libp2p();
-    let noise = noise::Config::new(&pair).map_err(|error| TransportError::Noise(error.to_string()))?;
-    let mut yamux = yamux::Config::default();
-    yamux.set_max_num_streams(YAMUX_STREAMS_MAX);
-    let tcp = tcp::tokio::Transport::new(tcp::Config::new().nodelay(true));
-    let transport = TransportTimeout::with_outgoing_timeout(tcp, DIAL_TIMEOUT)
-        .and_then(dial::wait_for_first_bytes)
-        .and_then(move |stream, _| std::future::ready(sockets.register(stream)))
-        .upgrade(Version::V1Lazy)
-        .authenticate(noise)
-        .multiplex(yamux)
-        .timeout(HANDSHAKE_TIMEOUT)
-        .boxed();
-    let limits = connection_limits::ConnectionLimits::default()
-        .with_max_pending_outgoing(Some(DIALS_MAX))
-        .with_max_established_per_peer(Some(PER_PEER_MAX))
-        .with_max_established(Some(CONNECTIONS_MAX));
-    let others = [HELLO, TUNNEL, DATAGRAMS, PACKETS, API, RENEW, SECRET];
-    let others = others.into_iter().chain(FRAMED.map(|(_, framed)| framed));
-    let behaviour = Behaviour {
-        limits: connection_limits::Behaviour::new(limits),
-        handshakes: HandshakeLimits::default(),
-        streams: Streams::new(others.into_iter().chain(names(&JOIN)).chain(names(&CONTROL)).collect()),
-    };
-    // The opener of each protocol writes first, so the protocol's name can be sent together with its first bytes.
-    let config = swarm::Config::with_tokio_executor()
-        .with_substream_upgrade_protocol_override(Version::V1Lazy)
-        .with_max_negotiating_inbound_streams(NEGOTIATING_MAX);
-    Ok(Swarm::new(transport, behaviour, pair.public().to_peer_id(), config))
-}
-
 impl EventLoop {
     async fn run(mut self, mut commands: mpsc::Receiver<Command>, mut task_receiver: mpsc::Receiver<TaskEvent>) {
         let closing = self.shared.closing.clone();
+        let mut interfaces = NetlinkMonitor::addresses();
         loop {
             let wake = TokioInstant::from_std(self.next_timer());
             let events = self.events.clone();
@@ -265,6 +207,7 @@ impl EventLoop {
                     None => break,
                 },
                 () = self.shared.changed.notified() => self.on_change(),
+                () = interfaces.changed() => self.check_local_addresses(),
                 () = tokio::time::sleep_until(wake) => self.on_timer(),
                 permit = events.reserve(), if !self.outbox.is_empty() => match permit {
                     Ok(permit) => if let Some((event, _permit)) = self.outbox.pop_front() { permit.send(event) },
@@ -315,7 +258,9 @@ impl EventLoop {
         };
         let dial = self.dialling.remove(&connection);
         let deadline = Some(Instant::now() + ADMISSION_TIMEOUT);
-        let entry = Connection { peer, public_key, remote, dialled: dial.is_some(), state: State::New, deadline };
+        let relay = relay_of(endpoint.get_remote_address());
+        let entry =
+            Connection { peer, public_key, remote, relay, dialled: dial.is_some(), state: State::New, deadline };
         self.connections.insert(connection, entry);
         match dial {
             None => self.evict_unadmitted(),
@@ -349,6 +294,7 @@ impl EventLoop {
                 }
             }
             TaskEvent::LinkStalled(node) => self.redial(node),
+            TaskEvent::Hop(hop) => self.relay(hop),
             TaskEvent::JoinServed { connection, source, admitted } => {
                 if admitted {
                     self.limiter.refund(source);
@@ -371,7 +317,7 @@ impl EventLoop {
             }
             Command::Link { node, reply } => self.link_on_demand(node, reply),
             Command::Probe { node, address, reply } => self.probe(node, address, Some(reply)),
-            Command::Join { address, reply } => self.dial(address, Dial::Join(reply)),
+            Command::Connect { address, reply } => self.dial(address, Dial::Connect(reply)),
             Command::Close { connection } => self.close(connection),
         }
     }
@@ -381,12 +327,18 @@ impl EventLoop {
         if let Some(far) = changes.far {
             self.dialer.set_on_demand(far);
         }
+        if let Some(relays) = changes.relays {
+            self.dialer.set_relays(relays);
+        }
         if let Some(peers) = changes.peers {
             let addresses = peers.values().flatten().map(SocketAddr::ip);
             self.swarm.behaviour_mut().handshakes.set_members(addresses);
             let now = self.time();
             let shared = &self.shared;
+            let mut relayed = shared.links();
+            relayed.retain(|link| link.relay.is_some() && !self.dialer.is_member(link.node()));
             self.dialer.set_members(peers, |node| shared.link(node).is_some(), now);
+            relayed.iter().for_each(|link| self.dialer.relayed(link.node()));
         }
         for address in changes.dials {
             self.dial_seed(address);

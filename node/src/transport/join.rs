@@ -170,10 +170,10 @@ impl TransportHandle {
         answer
     }
 
-    async fn connect(&self, address: SocketAddr) -> io::Result<(PeerId, ConnectionId)> {
+    pub(super) async fn connect(&self, address: SocketAddr) -> io::Result<(PeerId, ConnectionId)> {
         let gone = |_| io::Error::from(io::ErrorKind::NotConnected);
         let (reply, connected) = oneshot::channel();
-        self.commands.send(Command::Join { address, reply }).await.map_err(|_| gone(()))?;
+        self.commands.send(Command::Connect { address, reply }).await.map_err(|_| gone(()))?;
         timeout(CONNECT_TIMEOUT, connected).await?.map_err(|_| gone(()))?
     }
 

@@ -87,8 +87,11 @@ pub(super) struct Peer {
 pub(super) struct Link {
     pub(super) connection: ConnectionId,
     pub(super) peer_id: PeerId,
-    /// Address at the other end of the connection.
+    /// Address at the other end of the connection; the relay's if there is one.
     pub(super) remote: SocketAddr,
+    pub(super) relay: Option<NodeId>,
+    /// Random number that tells this link from others to the same node.
+    pub(super) serial: u64,
     /// The peer, as it was when the link began.
     pub(super) peer: Peer,
     /// The highest level that both nodes support.
@@ -106,9 +109,10 @@ pub(super) struct Link {
     /// Time without received data after which the link is closed.
     patience: Mutex<Duration>,
     stalled: AtomicBool,
+    obsolete: AtomicBool,
     /// When the last stream was opened on the link; `None` if none was.
     last_stream: Mutex<Option<Instant>>,
-    started: Instant,
+    pub(super) started: Instant,
     last_read_ms: AtomicU64,
     /// Round-trip time of the last ping in microseconds; 0 before the first reply.
     round_trip_us: AtomicU64,
@@ -139,6 +143,7 @@ impl Link {
         connection: ConnectionId,
         peer_id: PeerId,
         remote: SocketAddr,
+        relay: Option<NodeId>,
         peer: Peer,
         level: Level,
     ) -> (Arc<Self>, Queues) {
@@ -149,6 +154,8 @@ impl Link {
             connection,
             peer_id,
             remote,
+            relay,
+            serial: rand::random(),
             peer,
             level,
             certificate: Mutex::new(peer.certificate),
@@ -160,6 +167,7 @@ impl Link {
             activity: Arc::default(),
             patience: Mutex::new(SILENCE_MAX),
             stalled: AtomicBool::new(false),
+            obsolete: AtomicBool::new(false),
             replaced: AtomicBool::new(false),
             last_stream: Mutex::default(),
             started: Instant::now(),
@@ -167,6 +175,16 @@ impl Link {
             round_trip_us: AtomicU64::new(0),
         };
         (Arc::new(link), Queues { high: high_queue, bulk: bulk_queue })
+    }
+
+    pub(super) fn node(&self) -> NodeId {
+        self.peer.certificate.node
+    }
+
+    /// Returns the address that was dialled, or else the source with the advertised port; `None` behind a relay.
+    pub(super) fn observed_address(&self) -> Option<SocketAddr> {
+        let port = if self.peer.dialled { self.remote.port() } else { self.peer.advertise.port() };
+        self.relay.is_none().then(|| SocketAddr::new(self.remote.ip(), port))
     }
 
     /// Returns the certificate that the peer presented last.
@@ -194,9 +212,14 @@ impl Link {
         *self.patience.lock() = patience.clamp(SILENCE_MAX, PATIENCE_MAX);
     }
 
-    /// Returns true if the link is silent, and stays open only until another connection works.
+    /// Returns true if the link is silent or obsolete, and stays open only until another connection works.
     pub(super) fn is_stalled(&self) -> bool {
-        self.stalled.load(Ordering::Relaxed)
+        self.stalled.load(Ordering::Relaxed) || self.obsolete.load(Ordering::Relaxed)
+    }
+
+    /// Records whether what carries the link is gone: its source address, or the link to its relay.
+    pub(super) fn set_obsolete(&self, is_obsolete: bool) {
+        self.obsolete.store(is_obsolete, Ordering::Relaxed);
     }
 
     /// Queues a frame. Returns false and drops the frame if the queue is full.
@@ -230,20 +253,27 @@ impl Link {
     /// Drains the link because another one to the same process replaces it. The owner gets no event.
     pub(super) fn replace(&self, successor: &Self) {
         successor.set_patience(*self.patience.lock());
+        if let Some(round_trip) = self.round_trip().filter(|_| self.relay == successor.relay) {
+            successor.record_round_trip(round_trip);
+        }
         self.replaced.store(true, Ordering::SeqCst);
         self.retired.cancel();
     }
 
     /// Returns true if a new connection to the same node replaces this link.
     ///
-    /// A connection from a restarted process always does, and so does a newer one that the same side dialled, as that
-    /// side has given up the older. If both sides dialled at once, both keep the connection that the node with the
-    /// lower identifier dialled, unless it seems to be dead.
-    pub(super) fn yields_to(&self, new: &Peer, own: NodeId) -> bool {
-        if new.incarnation != self.peer.incarnation || new.dialled == self.peer.dialled {
+    /// A connection from a restarted process always does, and any replaces a link that seems dead. Otherwise direct
+    /// wins over relayed. Among equals, the newer wins if the same side dialled or has moved, as that side has given up
+    /// the older. If both sides dialled at once, both keep the one that the node with the lower identifier dialled.
+    pub(super) fn yields_to(&self, new: &Peer, remote: SocketAddr, relay: Option<NodeId>, own: NodeId) -> bool {
+        if new.incarnation != self.peer.incarnation || self.is_stalled() || self.silence() > HEALTHY_SILENCE_MAX {
             return true;
         }
-        new.dialled == (own < new.certificate.node) || self.silence() > HEALTHY_SILENCE_MAX
+        if relay.is_some() != self.relay.is_some() {
+            return relay.is_none();
+        }
+        let has_moved = (relay.is_some() || remote.ip() != self.remote.ip()) && self.started.elapsed() > SILENCE_MAX;
+        has_moved || new.dialled == self.peer.dialled || new.dialled == (own < new.certificate.node)
     }
 
     /// Spawns the link's tasks. The returned task ends after the link's last event was delivered, and returns true if
@@ -274,7 +304,9 @@ impl Link {
                 let _ = events.send(TransportEvent::Up { node, granted, address: advertise, incarnation }).await;
             }
             let violation = link.retired.run_until_cancelled(link.read(&mut reader, &events, redial)).await.flatten();
-            if link.replaced.load(Ordering::SeqCst) && link.has_streams() && violation.is_none() {
+            // The end of a link that still works must not reach the peer before the start of its successor.
+            let is_in_use = link.has_streams() || link.relay.is_some();
+            if link.replaced.load(Ordering::SeqCst) && is_in_use && violation.is_none() {
                 tokio::spawn(async move {
                     link.closing.run_until_cancelled(link.drain(&mut reader)).await;
                     link.close();

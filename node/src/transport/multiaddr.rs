@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, PeerId};
+use shoal_protocol::NodeId;
 
 /// Returns the Ed25519 key in a peer's identifier; `None` for other kinds of keys.
 pub(super) fn public_key(peer: &PeerId) -> Option<[u8; 32]> {
@@ -17,7 +18,19 @@ pub(super) fn multiaddr(address: SocketAddr) -> Multiaddr {
     Multiaddr::empty().with(address.ip().into()).with(Protocol::Tcp(address.port()))
 }
 
-/// Converts the `Multiaddr` of a TCP address; `None` for others.
+/// Returns the `Multiaddr` of a circuit through the relay at an address.
+pub(super) fn circuit_address(address: SocketAddr, relay: PeerId) -> Multiaddr {
+    multiaddr(address).with(Protocol::P2p(relay)).with(Protocol::P2pCircuit)
+}
+
+/// Returns the relay in the `Multiaddr` of a circuit; `None` for others.
+pub(super) fn relay_of(address: &Multiaddr) -> Option<NodeId> {
+    let mut parts = address.iter().skip(2);
+    let (Protocol::P2p(relay), Protocol::P2pCircuit) = (parts.next()?, parts.next()?) else { return None };
+    Some(NodeId::from_public_key(&public_key(&relay)?))
+}
+
+/// Returns the TCP address with which a `Multiaddr` begins; `None` for others.
 pub(super) fn socket_address(address: &Multiaddr) -> Option<SocketAddr> {
     let mut parts = address.iter();
     let ip: IpAddr = match parts.next()? {

@@ -27,6 +27,10 @@ pub(super) const PACKETS: StreamProtocol = StreamProtocol::new("/shoal/packets/1
 pub(super) const API: StreamProtocol = StreamProtocol::new("/shoal/api/1");
 pub(super) const RENEW: StreamProtocol = StreamProtocol::new("/shoal/renew/1");
 pub(super) const SECRET: StreamProtocol = StreamProtocol::new("/shoal/secret/2");
+/// Asks a relay for a circuit to a third node.
+pub(super) const RELAY_HOP: StreamProtocol = StreamProtocol::new("/shoal/relay/hop/1");
+/// The other half of a circuit, from the relay to that node.
+pub(super) const RELAY_STOP: StreamProtocol = StreamProtocol::new("/shoal/relay/stop/1");
 
 /// The protocols of long-lived streams, each with its [framed](super::framing) version.
 pub(super) const FRAMED: [(StreamProtocol, StreamProtocol); 4] = [

@@ -2,16 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, RawFd};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
 
 use futures::{AsyncRead, AsyncWrite};
 use libp2p::tcp::tokio::TcpStream;
 use parking_lot::Mutex;
+use rustix::net::SendFlags;
+use shoal_control::links::Segments;
+use tokio::io::Interest;
 
 /// Upper bound on the bytes that wait unsent in a socket. The rest waits in its stream, where a ping can overtake it.
 const UNSENT_BYTES_MAX: libc::c_int = 32 << 10;
@@ -19,15 +23,43 @@ const UNSENT_BYTES_MAX: libc::c_int = 32 << 10;
 /// All flows between two nodes share one connection, which must not slow down for each lost packet as with CUBIC.
 const CONGESTION_CONTROL: &str = "bbr";
 
+/// Size of a packet that every host has to take (RFC 791). No limit is lower.
+pub(super) const PACKET_BYTES_MIN: u16 = 576;
+
+/// Room that selective acknowledgements may take in a TCP header (RFC 2018).
+const SACK_BYTES_MAX: usize = 28;
+
 /// The open sockets by their remote address, the oldest first. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Sockets(Arc<Mutex<BTreeMap<SocketAddr, Vec<RawFd>>>>);
+pub(super) struct Sockets(Arc<Mutex<BTreeMap<SocketAddr, Vec<Entry>>>>);
+
+#[derive(Debug)]
+struct Entry {
+    descriptor: RawFd,
+    local: IpAddr,
+    opened: Instant,
+    segment_bytes_max: Arc<AtomicUsize>,
+}
+
+/// What the kernel knows of a connection.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SocketInfo {
+    pub(super) local: IpAddr,
+    pub(super) round_trip_min: Duration,
+    /// The smoothed round-trip time, which includes delayed acknowledgements.
+    pub(super) round_trip: Duration,
+    pub(super) segments: Segments,
+    /// The path MTU in bytes, as far as ICMP has told it.
+    pub(super) mtu: u32,
+}
 
 /// A socket that is listed in [`Sockets`] until it is dropped.
 pub(super) struct Socket {
     stream: TcpStream,
     remote: SocketAddr,
     sockets: Sockets,
+    /// Upper bound on the data in one segment; 0 leaves it to the kernel.
+    segment_bytes_max: Arc<AtomicUsize>,
 }
 
 impl Sockets {
@@ -37,15 +69,30 @@ impl Sockets {
         if let Err(error) = set_options(&stream) {
             tracing::debug!(%remote, %error, "failed to tune a socket; it keeps the system's defaults");
         }
-        self.0.lock().entry(remote).or_default().push(stream.0.as_raw_fd());
-        Ok(Socket { stream, remote, sockets: self })
+        let segment_bytes_max = Arc::<AtomicUsize>::default();
+        let entry = Entry {
+            descriptor: stream.0.as_raw_fd(),
+            local: stream.0.local_addr()?.ip(),
+            opened: Instant::now(),
+            segment_bytes_max: segment_bytes_max.clone(),
+        };
+        self.0.lock().entry(remote).or_default().push(entry);
+        Ok(Socket { stream, remote, sockets: self, segment_bytes_max })
     }
 
-    /// Returns the least round-trip time that the kernel has seen on the newest socket to an address. Source: Linux,
-    /// `struct tcp_info`.
-    pub(super) fn round_trip(&self, remote: SocketAddr) -> Option<Duration> {
+    /// Limits the IP packets of the sockets to an address that were open at a time.
+    pub(super) fn limit_packets(&self, remote: SocketAddr, open_at: Instant, bytes: Option<u16>) {
+        let data = |bytes: u16| usize::from(bytes.max(PACKET_BYTES_MIN)) - header_bytes(remote) - SACK_BYTES_MAX;
+        for entry in self.0.lock().get(&remote).into_iter().flatten().filter(|entry| entry.opened <= open_at) {
+            entry.segment_bytes_max.store(bytes.map_or(0, data), Ordering::Relaxed);
+        }
+    }
+
+    /// Describes the newest socket to an address that was open at a time. Source: Linux, `struct tcp_info`.
+    pub(super) fn info(&self, remote: SocketAddr, open_at: Instant) -> Option<SocketInfo> {
         let sockets = self.0.lock();
-        let socket = *sockets.get(&remote)?.last()?;
+        let entry = sockets.get(&remote)?.iter().rfind(|entry| entry.opened <= open_at)?;
+        let socket = entry.descriptor;
         // SAFETY: the structure consists of integers.
         let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
         let mut length = size_of_val(&info) as libc::socklen_t;
@@ -53,8 +100,22 @@ impl Sockets {
         let result = unsafe {
             libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut length)
         };
-        (result == 0 && info.tcpi_min_rtt != u32::MAX).then(|| Duration::from_micros(info.tcpi_min_rtt.into()))
+        (result == 0 && info.tcpi_min_rtt != u32::MAX).then(|| SocketInfo {
+            local: entry.local,
+            round_trip_min: Duration::from_micros(info.tcpi_min_rtt.into()),
+            round_trip: Duration::from_micros(info.tcpi_rtt.into()),
+            segments: Segments {
+                sent: info.tcpi_data_segs_out,
+                lost: info.tcpi_total_retrans.saturating_sub(info.tcpi_dsack_dups),
+            },
+            mtu: info.tcpi_pmtu,
+        })
     }
+}
+
+/// Returns the bytes of the IP and TCP headers of a packet to an address, with the timestamp option.
+pub(super) fn header_bytes(to: SocketAddr) -> usize {
+    32 + if to.is_ipv4() { 20 } else { 40 }
 }
 
 fn set_options(stream: &TcpStream) -> io::Result<()> {
@@ -72,7 +133,7 @@ impl Drop for Socket {
     fn drop(&mut self) {
         let mut sockets = self.sockets.0.lock();
         let listed = sockets.entry(self.remote).or_default();
-        listed.retain(|socket| *socket != self.stream.0.as_raw_fd());
+        listed.retain(|socket| socket.descriptor != self.stream.0.as_raw_fd());
         if listed.is_empty() {
             sockets.remove(&self.remote);
         }
@@ -87,7 +148,20 @@ impl AsyncRead for Socket {
 
 impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+        let segment = match self.segment_bytes_max.load(Ordering::Relaxed) {
+            0 => return Pin::new(&mut self.stream).poll_write(cx, bytes),
+            limit => &bytes[..bytes.len().min(limit)],
+        };
+        // TCP_MAXSEG has no effect on an open connection. Linux does not merge data across MSG_EOR.
+        let stream = &self.stream.0;
+        let send = || Ok(rustix::net::send(stream, segment, SendFlags::EOR | SendFlags::NOSIGNAL)?);
+        loop {
+            ready!(stream.poll_write_ready(cx))?;
+            match stream.try_io(Interest::WRITABLE, send) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                sent => return Poll::Ready(sent),
+            }
+        }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

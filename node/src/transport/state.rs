@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use shoal_control::core::Trust as ReplicatedTrust;
+use shoal_control::dialer::Relays;
+use shoal_control::links::LinkSample;
 use shoal_identity::{Certificate, Membership, Trust};
 use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::{Level, NodeId, WallTime};
@@ -13,6 +15,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::link::{Link, STREAMS};
+use super::socket::{SocketInfo, Sockets};
 use super::wire::Introduction;
 use super::{PeerInfo, Refusal, TransportError};
 
@@ -34,6 +37,9 @@ pub(super) struct SharedState {
     pub(super) opened: FairSemaphore<NodeId>,
     /// The streams that others have opened to this node.
     pub(super) accepted: FairSemaphore<NodeId>,
+    pub(super) sockets: Sockets,
+    /// The size of the largest IP packet to each node behind a path MTU black hole.
+    pub(super) packet_limits: Mutex<BTreeMap<NodeId, u16>>,
     links: RwLock<BTreeMap<NodeId, Arc<Link>>>,
     admission: RwLock<Admission>,
     pending: Mutex<PendingChanges>,
@@ -57,6 +63,7 @@ pub(super) struct Admission {
 pub(super) struct PendingChanges {
     pub(super) peers: Option<BTreeMap<NodeId, Vec<SocketAddr>>>,
     pub(super) far: Option<BTreeSet<NodeId>>,
+    pub(super) relays: Option<Relays>,
     pub(super) dials: BTreeSet<SocketAddr>,
     pub(super) recheck_admission: bool,
     /// True if nodes that refused this one, or were refused, may be admitted now.
@@ -117,6 +124,8 @@ impl SharedState {
             changed: Notify::new(),
             opened: FairSemaphore::new(STREAMS),
             accepted: FairSemaphore::new(STREAMS),
+            sockets: Sockets::default(),
+            packet_limits: Mutex::default(),
             links: RwLock::default(),
             admission: RwLock::new(admission),
             pending: Mutex::default(),
@@ -147,6 +156,30 @@ impl SharedState {
 
     pub(super) fn links(&self) -> Vec<Arc<Link>> {
         self.links.read().values().cloned().collect()
+    }
+
+    /// Describes the socket of a link; `None` if the link is relayed.
+    pub(super) fn socket_of(&self, link: &Link) -> Option<SocketInfo> {
+        self.sockets.info(link.remote, link.started).filter(|_| link.relay.is_none())
+    }
+
+    pub(super) fn sample(&self, link: &Link) -> LinkSample {
+        let socket = self.socket_of(link);
+        LinkSample {
+            serial: link.serial,
+            relay: link.relay,
+            address: link.observed_address(),
+            is_outbound: link.peer.dialled,
+            // Both err upwards: a ping waits for busy daemons, and the kernel for delayed acknowledgements.
+            round_trip: link.round_trip().into_iter().chain(socket.map(|socket| socket.round_trip)).min(),
+            segments: socket.map(|socket| socket.segments).unwrap_or_default(),
+        }
+    }
+
+    pub(super) fn apply_packet_limit(&self, link: &Link) {
+        if link.relay.is_none() {
+            self.sockets.limit_packets(link.remote, link.started, self.packet_limits.lock().get(&link.node()).copied());
+        }
     }
 
     pub(super) fn insert_link(&self, link: Arc<Link>) {
@@ -193,6 +226,7 @@ pub(super) fn peer_info(link: &Link) -> PeerInfo {
         granted: certificate.granted,
         address: link.peer.advertise,
         remote: link.remote,
+        relay: link.relay,
         round_trip: link.round_trip(),
     }
 }

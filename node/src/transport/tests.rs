@@ -5,6 +5,7 @@ mod hostile;
 mod join;
 mod levels;
 mod links;
+mod relays;
 mod stalls;
 mod stream_resets;
 mod throughput;

@@ -2,6 +2,7 @@
 //! v1.50, `SwarmSpec`, `SwarmInit`, `SwarmJoin`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -75,13 +76,37 @@ pub struct Raft {
     pub heartbeat_tick: i64,
 }
 
-/// The heartbeat of nodes. A silent node fails after three periods; at the default, sooner on a steady LAN.
+/// Default heartbeat period. Source: Docker.
+pub const HEARTBEAT_DEFAULT: Duration = Duration::from_secs(5);
+
+/// The heartbeat of nodes. A silent node fails after three periods; unless one was chosen, sooner on a steady LAN.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Dispatcher {
     /// Nanoseconds between two heartbeats.
     #[serde(skip_serializing_if = "is_zero")]
     pub heartbeat_period: u64,
+    /// True if a user has chosen [`HEARTBEAT_DEFAULT`], which clients also send back unasked. Docker's API lacks this
+    /// field, so it is not shown there.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub is_chosen: Option<bool>,
+}
+
+impl Dispatcher {
+    /// Returns the update for a period that a user has named, in nanoseconds; 0 goes back to no choice.
+    pub fn choose(period_ns: u64) -> Self {
+        let default = HEARTBEAT_DEFAULT.as_nanos() as u64;
+        Self {
+            heartbeat_period: if period_ns == 0 { default } else { period_ns },
+            is_chosen: Some(period_ns == default),
+        }
+    }
+
+    /// Returns the period, if a user has chosen it.
+    pub fn chosen_period(&self) -> Option<Duration> {
+        let period = Duration::from_nanos(self.heartbeat_period);
+        (!period.is_zero() && (period != HEARTBEAT_DEFAULT || self.is_chosen == Some(true))).then_some(period)
+    }
 }
 
 /// Settings of the nodes' certificates.
@@ -132,7 +157,7 @@ impl ClusterSpec {
             election_tick: 10,
             heartbeat_tick: 1,
         };
-        let dispatcher = Dispatcher { heartbeat_period: 5_000_000_000 };
+        let dispatcher = Dispatcher { heartbeat_period: HEARTBEAT_DEFAULT.as_nanos() as u64, is_chosen: None };
         let labels = Some(BTreeMap::new());
         Self { name: NAME.to_owned(), labels, raft, dispatcher, data_path_port: DATA_PATH_PORT, ..Self::default() }
     }
@@ -185,6 +210,8 @@ impl ClusterSpec {
         };
         self.ca_config.force_rotate = or(sent.ca_config.force_rotate, self.ca_config.force_rotate);
         self.dispatcher.heartbeat_period = or(sent.dispatcher.heartbeat_period, self.dispatcher.heartbeat_period);
+        self.dispatcher.is_chosen =
+            sent.dispatcher.is_chosen.or(self.dispatcher.is_chosen).filter(|is_chosen| *is_chosen);
     }
 }
 

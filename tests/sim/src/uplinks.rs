@@ -93,7 +93,8 @@ impl Sim {
 
     fn report_path(&mut self, after: Duration, from: usize, to: usize) {
         for (at, peer) in [(from, to), (to, from)] {
-            let sample = PathSample { round_trip: self.round_trip(from, to), is_outbound: at == from };
+            let sample =
+                PathSample { round_trip: self.round_trip(from, to), is_outbound: at == from, is_relayed: false };
             self.queue_event(after, at, Event::PathMeasured { node: self.hosts[peer].id, sample });
         }
     }

@@ -18,6 +18,7 @@ pub(crate) fn swarm_spec(cluster: &ClusterObject) -> ClusterSpec {
     spec.data_path_port = 0; // the API has it beside the spec
     spec.on_node_loss.clear();
     spec.labels.get_or_insert_default();
+    spec.dispatcher.is_chosen = None;
     let history = &mut spec.orchestration.task_history_retention_limit;
     history.get_or_insert(i64::try_from(cluster.settings.task_history).unwrap_or(i64::MAX));
     spec.ca_config.node_cert_expiry = cluster.settings.certificate_ns;

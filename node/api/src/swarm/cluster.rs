@@ -172,6 +172,9 @@ pub(crate) async fn update(
     if snapshot.role != Role::Manager {
         return Err(ApiError::not_manager());
     }
+    if spec.dispatcher.is_chosen == Some(true) {
+        require_level(snapshot.level, Level::CHOSEN_HEARTBEAT, "a heartbeat of 5s on every link")?;
+    }
     if !spec.on_node_loss.is_empty() {
         require_level(snapshot.level, Level::DATA_RULES, "the cluster's rule for lost nodes")?;
     }

@@ -162,3 +162,43 @@ fn an_on_demand_member_is_dialled_once_for_each_request() {
     dialer.set_on_demand(BTreeSet::new());
     assert!(dialer.next_due().is_some(), "it is a neighbour now");
 }
+
+#[test]
+fn a_relayed_member_is_dialled_slowly_until_its_link_is_direct() {
+    for on_demand in [BTreeSet::new(), [NodeId(2)].into()] {
+        let mut dialer = dialer(&[10]);
+        dialer.set_on_demand(on_demand);
+        dialer.relayed(NodeId(2));
+        let mut now = Time(0);
+        for _ in 0..12 {
+            now = next(&mut dialer, now).0;
+            dialer.on_attempt_ended(NodeId(2), address(10), Outcome::Failed, now);
+        }
+        assert_eq!(dialer.next_due().unwrap().since(now).as_secs(), RELAYED_BACKOFF_MAX.as_secs());
+        dialer.linked(NodeId(2));
+        assert_eq!(dialer.next_due(), None);
+    }
+}
+
+#[test]
+fn relays_are_tried_by_rank_and_then_the_managers() {
+    let node = NodeId(2);
+    let mut dialer = dialer(&[10]);
+    assert_eq!(dialer.relay_for(node, |_| true), None);
+    let ranked = [(node, [5, 4, 3].map(NodeId).to_vec())].into();
+    dialer.set_relays(Relays { ranked, managers: [2, 3, 6].map(NodeId).to_vec() });
+    for want in [5, 3, 6, 5] {
+        assert_eq!(dialer.relay_for(node, |relay| relay != NodeId(4)), Some(NodeId(want)));
+        dialer.on_relay_failed(node);
+    }
+}
+
+#[test]
+fn a_lost_link_is_dialled_first_where_it_worked() {
+    let mut dialer = dialer(&[10, 11]);
+    let (now, port) = next(&mut dialer, Time(0));
+    dialer.on_attempt_ended(NodeId(2), address(port), Outcome::Admitted, now);
+    dialer.linked(NodeId(2));
+    dialer.unlinked(NodeId(2), now);
+    assert_eq!(next(&mut dialer, now).1, port);
+}

@@ -28,6 +28,8 @@ pub struct PathSample {
     pub round_trip: Duration,
     /// True if this node dialled.
     pub is_outbound: bool,
+    /// True if the link to the node leads through a relay.
+    pub is_relayed: bool,
 }
 
 /// An input of [`View`](super::View).
@@ -55,7 +57,7 @@ pub enum Event {
         /// The measurement.
         sample: PathSample,
     },
-    /// The cluster's heartbeat period may have changed; zero stands for the default.
+    /// The heartbeat period that a user has chosen may have changed; zero if there is none.
     Heartbeat(Duration),
     /// A connection to a node was opened.
     Connected {

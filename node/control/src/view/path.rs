@@ -1,4 +1,4 @@
-//! Classifies the network path to one node: a steady LAN, or far, lossy or behind NAT.
+//! Classifies the network path to one node: a steady LAN, or far, lossy, relayed or behind NAT.
 //!
 //! Only the kernel's measurement on a new connection sets the round-trip time. Pings also wait for busy daemons, so
 //! they only prompt a new measurement.
@@ -26,6 +26,7 @@ pub(super) struct Path {
     round_trip: Option<Duration>,
     /// True if a dial of this node has ever succeeded.
     was_dialled: bool,
+    is_relayed: bool,
     /// Number of measurements that were started since a dial last succeeded.
     unanswered: u32,
     /// The last two pings since the last measurement, the newest first; `None` unless they contradict it.
@@ -54,13 +55,18 @@ impl Path {
 
     /// Returns false if the node was alive after a dial had failed, as behind NAT. The latest dial may be under way.
     pub(super) fn is_dialable(&self) -> bool {
-        self.unanswered <= 1
+        self.unanswered <= 1 && !self.is_relayed
+    }
+
+    pub(super) fn is_relayed(&self) -> bool {
+        self.is_relayed
     }
 
     pub(super) fn record_sample(&mut self, sample: PathSample) {
         self.round_trip = Some(sample.round_trip);
         self.contradictions = [None; 2];
-        if sample.is_outbound {
+        self.is_relayed = sample.is_relayed;
+        if sample.is_outbound && !sample.is_relayed {
             self.was_dialled = true;
             self.unanswered = 0;
         }
@@ -86,7 +92,7 @@ impl Path {
         let is_in_doubt = !self.was_dialled || self.unanswered > 0 || self.contradiction().is_some();
         // Busy daemons have explained slow pings before, but not ones that are this slow.
         let is_new = self.unanswered == 0 && self.contradiction().is_some_and(|ping| ping > self.checked_ping * 2);
-        self.round_trip.is_some() && is_in_doubt && (is_new || self.backoff_until <= now)
+        self.round_trip.is_some() && !self.is_relayed && is_in_doubt && (is_new || self.backoff_until <= now)
     }
 
     pub(super) fn start_measurement(&mut self, now: Time) {

@@ -134,6 +134,8 @@ impl View {
         let is_closed = suspicion.is_refused && self.paths.get(&node).is_none_or(Path::is_dialable);
         // A round that began within the period may have missed the node's return.
         let at = if suspicion.is_in_grace { now } else { suspicion.round_began };
-        !is_closed && at.since(suspicion.reached_at.max(*last_seen)) < self.grace_period(node, now)
+        let redial = self.redial_timeout(node).filter(|_| suspicion.has_hung_up);
+        let is_overdue = redial.is_some_and(|limit| at.since(suspicion.reached_at.max(suspicion.since)) >= limit);
+        !is_closed && !is_overdue && at.since(suspicion.reached_at.max(*last_seen)) < self.grace_period(node, now)
     }
 }

@@ -55,6 +55,8 @@ pub(super) struct Suspicion {
     pub(super) reached_at: Time,
     /// True if the suspect's address refused this node's probe of the present round.
     pub(super) is_refused: bool,
+    /// True if the suspicion began with the end of a connection on which the node was heard until then.
+    pub(super) has_hung_up: bool,
     /// True if no node has reached the suspect, and the next round waits for the end of its grace period.
     pub(super) is_in_grace: bool,
     /// Number of rounds in which this node's own probe failed, including the present one.
@@ -75,6 +77,7 @@ impl Suspicion {
             is_reached_by_others: false,
             reached_at: Time(0),
             is_refused: false,
+            has_hung_up: false,
             is_in_grace: false,
             failures: 0,
             direct: None,

@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
+use shoal_protocol::spec::cluster::HEARTBEAT_DEFAULT;
 use shoal_protocol::{NodeId, Time};
 
 use super::path::Path;
 use super::{Action, Health, PING_EVERY, PROBE_TIMEOUT, SILENCE_MAX, View};
-
-/// Swarm's default heartbeat period. Stored clusters and Docker's clients carry it although no user chose it, so it
-/// does not slow down a steady LAN.
-const HEARTBEAT_DEFAULT: Duration = Duration::from_secs(5);
 
 /// Number of heartbeat periods for which a node may be silent, as in Swarm.
 const HEARTBEATS_MISSED_MAX: u32 = 3;
@@ -37,13 +34,21 @@ impl View {
 
     /// Returns the silence that a suspect is granted whatever the probes find, unless its address refuses.
     pub(super) fn grace_period(&self, node: NodeId, now: Time) -> Duration {
-        if ![Duration::ZERO, HEARTBEAT_DEFAULT].contains(&self.heartbeat) {
+        if !self.heartbeat.is_zero() {
             self.heartbeat * HEARTBEATS_MISSED_MAX
         } else if self.is_on_steady_lan(node, now) {
             Duration::ZERO
         } else {
             HEARTBEAT_DEFAULT * HEARTBEATS_MISSED_MAX
         }
+    }
+
+    /// Returns the time in which a live node behind NAT dials again after its connection was closed. Its address cannot
+    /// refuse, so this tells that its daemon is dead. `None` for other nodes: a relayed link also ends with its relay.
+    pub(super) fn redial_timeout(&self, node: NodeId) -> Option<Duration> {
+        let is_behind_nat = self.paths.get(&node).is_some_and(|path| !path.is_dialable() && !path.is_relayed());
+        (is_behind_nat && self.heartbeat.is_zero())
+            .then(|| SYN_RETRANSMISSION * 2 + self.round_trip_allowance(node) * PROBE_ROUND_TRIPS)
     }
 
     pub(super) fn probe_timeout(&self, node: NodeId, now: Time) -> Duration {

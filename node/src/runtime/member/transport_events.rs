@@ -21,7 +21,8 @@ impl Member {
                 self.handle(Event::Address { node, address });
                 self.handle(Event::PeerUp { node, granted });
                 self.handle_discovery(discovery::Event::Up(node));
-                self.gossip.gossip_with(address);
+                self.links.gossip.gossip_with(node);
+                self.links.table.mark_changed();
             }
             TransportEvent::Down { node } => {
                 tracing::info!(%node, "disconnected");
@@ -29,6 +30,7 @@ impl Member {
                 self.telemetry.record_disconnect(node);
                 self.handle(Event::PeerDown { node });
                 self.handle_discovery(discovery::Event::Down(node));
+                self.links.table.mark_changed();
             }
             TransportEvent::Incompatible { node } => self.handle(Event::Incompatible { node }),
             TransportEvent::Unknown { from, number } => self.telemetry.record_unknown(from, number),
@@ -37,6 +39,7 @@ impl Member {
             TransportEvent::PathMeasured { node, sample } => {
                 tracing::debug!(%node, round_trip = ?sample.round_trip, sample.is_outbound, "path measured");
                 self.handle(Event::PathMeasured { node, sample });
+                self.links.table.mark_changed();
                 self.update_patience(node);
             }
             TransportEvent::Join { request, reply } => self.handle_join_request(request, reply),
@@ -81,10 +84,10 @@ impl Member {
 
     fn handle_message(&mut self, from: NodeId, message: PeerMessage) {
         if let PeerMessage::Gossip(bytes) = message {
-            if let Some(peer) = self.transport.peer(from) {
-                self.gossip.receive(peer.address, bytes);
-            }
-            return;
+            return self.links.gossip.receive(from, bytes);
+        }
+        if let PeerMessage::LinkReport(json) = &message {
+            return self.links.receive_report(from, json);
         }
         if let Some(round_trip) = self.telemetry.record_received(from, &message) {
             self.transport.record_round_trip(from, round_trip);

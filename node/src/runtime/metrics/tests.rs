@@ -6,7 +6,7 @@ use shoal_containers::driver::metrics::InstrumentedDriver;
 use shoal_containers::fake::FakeDriver;
 use shoal_control::lease::Renewals;
 use shoal_protocol::WallTime;
-use shoal_protocol::docker_api::TaskUsage;
+use shoal_protocol::docker_api::{PeerLink, TaskUsage};
 use shoal_protocol::spec::PublishedPort;
 
 use super::*;
@@ -179,6 +179,9 @@ async fn one_of_each(all: &AllMetrics) {
     let driver = std::sync::Arc::new(FakeDriver::new("n1", Capacity { nano_cpus: 1, memory_bytes: 1 }));
     InstrumentedDriver::wrap(driver, all.shells.driver.clone()).list().await.unwrap();
     all.shells.health.record(PEER, shoal_control::view::Health::Suspect);
+    let link =
+        PeerLink { round_trip_ms: Some(1.0), loss: Some(0.0), packet_bytes_max: Some(1280), ..PeerLink::default() };
+    all.shells.links.set(vec![link]);
     crate::ingress::metrics::touch(&all.shells.ingress, PublishedPort::tcp(80));
     all.api.record_task(TaskUsage { memory_bytes: Some(1), ..TaskUsage::default() });
     all.api.count_request(&axum::http::Method::GET, axum::http::StatusCode::OK, Duration::ZERO);

@@ -24,7 +24,7 @@ use crate::transport::protocols::{CONTROL, HELLO, JOIN, level_of, names};
 use crate::transport::state::SharedState;
 use crate::transport::stream::PeerStream;
 use crate::transport::wire::Purpose;
-use crate::transport::{Refusal, TransportEvent, join};
+use crate::transport::{Refusal, TransportEvent, join, mtu};
 
 /// Time that a refused node has to read the reason.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -68,7 +68,7 @@ impl EventLoop {
     ) {
         let node = NodeId::from_public_key(&public_key);
         match dial {
-            Dial::Join(reply) => {
+            Dial::Connect(reply) => {
                 self.set_state(id, State::Joining, JOIN_TIMEOUT);
                 let _ = reply.send(Ok((peer, id)));
             }
@@ -92,9 +92,16 @@ impl EventLoop {
                     let _ = task_events.send(TaskEvent::Close(id)).await;
                 });
             }
+            Dial::Relayed(wanted) if wanted != node => {
+                self.on_relay_failed(wanted);
+                self.close(id);
+            }
+            Dial::Relayed(_) if !self.needs_relay(node) || self.has_pending_link(node, false) => self.close(id),
+            Dial::Relayed(_) => self.start_handshake(id, peer, public_key, None, address, Vec::new()),
             dial @ (Dial::Member(_) | Dial::Seed) => {
                 let member = if let Dial::Member(member) = dial { Some(member) } else { None };
-                if self.shared.link(node).is_some() || self.has_pending_link(node, false) {
+                let is_linked = self.shared.link(node).is_some_and(|link| !self.may_replace(&link));
+                if is_linked || self.has_pending_link(node, false) {
                     self.attempt_ended(member, address, dial_outcome(member, node));
                     return self.close(id);
                 }
@@ -103,7 +110,7 @@ impl EventLoop {
         }
     }
 
-    /// Returns true if a node has a stalled link, or none although it is neither far nor incompatible.
+    /// Returns true if a node has a stalled or relayed link, or none although it is neither far nor incompatible.
     fn may_link(&self, node: NodeId) -> bool {
         let needs_link = match self.shared.link(node) {
             Some(link) => self.may_replace(&link),
@@ -153,7 +160,7 @@ impl EventLoop {
                     let _ = task_events.send(event).await;
                 });
             }
-            (State::New, protocol) if !connection.dialled => {
+            (State::New, protocol) if !connection.dialled && connection.relay.is_none() => {
                 if let Some(level) = level_of(&protocol, &JOIN) {
                     self.serve_join(id, public_key, remote, level, PeerStream::new(stream));
                 }
@@ -241,11 +248,7 @@ impl EventLoop {
             self.emit(self.shared.node, TransportEvent::Refused { address, reason, by });
         }
         self.attempt_ended(member, address, ended);
-        let yields = |peer: &Peer| {
-            let link = self.shared.link(peer.certificate.node);
-            link.is_none_or(|link| link.yields_to(peer, self.shared.node))
-        };
-        let Some(peer) = admitted.filter(yields) else {
+        let Some(peer) = admitted.filter(|peer| self.prevails(id, peer)) else {
             return self.close(id);
         };
         self.refusals.remove(&address);
@@ -276,8 +279,10 @@ impl EventLoop {
         let Some(connection) = self.connections.get(&id) else { return };
         let node = connection.node();
         let source = connection.remote;
-        if purpose == Purpose::Probe && peer.is_ok() {
+        let is_probe = purpose == Purpose::Probe && peer.is_ok();
+        if is_probe {
             self.report_path(id);
+            self.emit(node, TransportEvent::DataReceived { from: node });
         }
         let (state, refusal) = match (purpose, peer) {
             (Purpose::Probe, peer) => (State::Closing, peer.err()),
@@ -288,8 +293,7 @@ impl EventLoop {
                 (State::Closing, Some(Refusal::Certificate(outdated_message())))
             }
             (Purpose::Link, Ok(peer)) => {
-                let yields = self.shared.link(node).is_none_or(|link| link.yields_to(&peer, self.shared.node));
-                match yields && !(self.shared.node < node && self.has_pending_link(node, true)) {
+                match self.prevails(id, &peer) && !(self.shared.node < node && self.has_pending_link(node, true)) {
                     true => (State::Admitted(peer), None),
                     false => (State::Closing, Some(Refusal::Duplicate)),
                 }
@@ -303,7 +307,18 @@ impl EventLoop {
         }
         let shared = self.shared.clone();
         // A refused node closes the connection once it has read the reason. Otherwise the deadline closes it.
-        tokio::spawn(async move { handshake::reply(&shared, refusal, &mut stream).await });
+        tokio::spawn(async move {
+            if handshake::reply(&shared, refusal, &mut stream).await.is_ok() && is_probe {
+                let _ = tokio::time::timeout(ADMISSION_TIMEOUT, mtu::echo(&mut stream)).await;
+            }
+        });
+    }
+
+    /// Returns true if a connection would replace the present link to its node, or there is none.
+    fn prevails(&self, id: ConnectionId, peer: &Peer) -> bool {
+        let Some(connection) = self.connections.get(&id) else { return false };
+        let link = self.shared.link(peer.certificate.node);
+        link.is_none_or(|link| link.yields_to(peer, connection.remote, connection.relay, self.shared.node))
     }
 
     pub(super) fn start_link(&mut self, id: ConnectionId, peer: Peer, stream: Stream, level: Level) {
@@ -317,9 +332,9 @@ impl EventLoop {
         if !connection.dialled {
             self.swarm.behaviour_mut().handshakes.succeeded(connection.remote.ip());
         }
-        let (link, queues) = Link::new(id, connection.peer, connection.remote, peer, level);
+        let (link, queues) = Link::new(id, connection.peer, connection.remote, connection.relay, peer, level);
         if let Some(old) = self.shared.link(node) {
-            if !old.yields_to(&peer, self.shared.node) {
+            if !old.yields_to(&peer, link.remote, link.relay, self.shared.node) {
                 return self.close(id);
             }
             match old.peer.incarnation == peer.incarnation {
@@ -330,7 +345,14 @@ impl EventLoop {
         connection.state = State::Linked(link.clone());
         connection.deadline = None;
         self.shared.insert_link(link.clone());
-        self.dialer.linked(node);
+        self.shared.apply_packet_limit(&link);
+        match link.relay {
+            Some(relay) => {
+                tracing::info!(%node, %relay, "found no direct path to a node; using a relay");
+                self.dialer.relayed(node);
+            }
+            None => self.dialer.linked(node),
+        }
         self.link_waiters.remove(&node);
         let shared = self.shared.clone();
         let task_events = self.task_events.clone();
@@ -345,6 +367,7 @@ impl EventLoop {
         let reader = link.run(stream, queues, predecessor, self.events.clone(), redial, ended);
         self.readers.insert(node, reader);
         self.report_path(id);
+        self.move_circuits(node);
     }
 
     /// Returns true if a member was found to have no common protocol with this node and was not restarted since.
@@ -383,7 +406,7 @@ impl EventLoop {
     /// Meanwhile this node begins no other connection to it. If two nodes dial each other, the one with the lower
     /// identifier refuses the other's connection. So two connections hardly ever become links at once, and no message
     /// is lost by closing one.
-    fn has_pending_link(&self, node: NodeId, dialled_only: bool) -> bool {
+    pub(super) fn has_pending_link(&self, node: NodeId, dialled_only: bool) -> bool {
         self.connections.values().any(|connection| match connection.state {
             State::Handshaking => connection.dialled && connection.node() == node,
             State::Admitted(_) => (connection.dialled || !dialled_only) && connection.node() == node,

@@ -18,7 +18,7 @@ pub(super) enum State {
     Handshaking,
     /// The connection serves a probe or its handshake was refused, so it will be closed.
     Closing,
-    /// A node uses the connection to join.
+    /// A node uses the connection to join, or this one to probe the path MTU.
     Joining,
     /// Both nodes have admitted each other. The control stream follows.
     Admitted(Peer),
@@ -30,7 +30,9 @@ pub(super) enum State {
 pub(super) struct Connection {
     pub(super) peer: PeerId,
     pub(super) public_key: [u8; 32],
+    /// Address at the other end; the relay's if there is one.
     pub(super) remote: SocketAddr,
+    pub(super) relay: Option<NodeId>,
     pub(super) dialled: bool,
     pub(super) state: State,
     pub(super) deadline: Option<Instant>,

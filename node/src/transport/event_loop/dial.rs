@@ -3,27 +3,20 @@
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use libp2p::PeerId;
-use libp2p::core::ConnectedPoint;
 use libp2p::swarm::dial_opts::DialOpts;
 use libp2p::swarm::{ConnectionId, DialError};
-use libp2p::tcp::tokio::TcpStream;
+use libp2p::{Multiaddr, PeerId};
 use shoal_control::dialer::Outcome;
 use shoal_control::view::{PathSample, ProbeOutcome};
 use shoal_protocol::{NodeId, Time};
-use tokio::io::Interest;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
 
 use super::EventLoop;
 use super::connection::State;
 use crate::transport::TransportEvent;
 use crate::transport::multiaddr::multiaddr;
-
-/// Timeout for the first bytes on an inbound connection.
-const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of concurrent probes of one node. Further callers share the result of the last.
 const PROBES_PER_NODE_MAX: usize = 2;
@@ -32,10 +25,12 @@ const PROBES_PER_NODE_MAX: usize = 2;
 #[derive(Debug)]
 pub(super) enum Dial {
     Member(NodeId),
+    /// A member, through a relay.
+    Relayed(NodeId),
     Seed,
     /// A liveness probe, with the callers that wait for its result.
     Probe(NodeId, Vec<oneshot::Sender<ProbeOutcome>>),
-    Join(oneshot::Sender<io::Result<(PeerId, ConnectionId)>>),
+    Connect(oneshot::Sender<io::Result<(PeerId, ConnectionId)>>),
 }
 
 impl EventLoop {
@@ -59,6 +54,9 @@ impl EventLoop {
         };
         for (node, address) in self.dialer.take_due(now, is_connecting) {
             self.dial(address, Dial::Member(node));
+            if self.dialer.was_relayed(node) {
+                self.dial_relayed(node);
+            }
         }
     }
 
@@ -72,9 +70,12 @@ impl EventLoop {
 
     /// Dials a node to check that it is alive.
     pub(super) fn probe(&mut self, node: NodeId, address: SocketAddr, reply: Option<oneshot::Sender<ProbeOutcome>>) {
+        // Behind 1:1 NAT, the address that has worked is not the advertised one.
+        let link = self.shared.link(node).filter(|link| link.peer.dialled && link.peer.advertise == address);
+        let address = link.and_then(|link| link.observed_address()).unwrap_or(address);
         let pending = self.dialling.values_mut().filter_map(|(_, dial)| match dial {
             Dial::Probe(probed, replies) if *probed == node => Some(replies),
-            Dial::Probe(..) | Dial::Member(_) | Dial::Seed | Dial::Join(_) => None,
+            Dial::Probe(..) | Dial::Member(_) | Dial::Relayed(_) | Dial::Seed | Dial::Connect(_) => None,
         });
         let mut pending: Vec<_> = pending.collect();
         match pending.pop() {
@@ -84,7 +85,11 @@ impl EventLoop {
     }
 
     pub(super) fn dial(&mut self, address: SocketAddr, dial: Dial) {
-        let options = DialOpts::unknown_peer_id().address(multiaddr(address)).allocate_new_port().build();
+        self.dial_multiaddr(multiaddr(address), address, dial);
+    }
+
+    pub(super) fn dial_multiaddr(&mut self, multiaddr: Multiaddr, address: SocketAddr, dial: Dial) {
+        let options = DialOpts::unknown_peer_id().address(multiaddr).allocate_new_port().build();
         let connection = options.connection_id();
         match self.swarm.dial(options) {
             Ok(()) => {
@@ -97,12 +102,17 @@ impl EventLoop {
     pub(super) fn dial_failed(&mut self, address: SocketAddr, dial: Dial, error: io::Error) {
         match dial {
             Dial::Member(node) => self.attempt_ended(Some(node), address, Outcome::Failed),
+            Dial::Relayed(node) => self.on_relay_failed(node),
             Dial::Seed => {}
-            Dial::Probe(_, replies) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                reply_to_probes(replies, ProbeOutcome::Refused)
+            Dial::Probe(node, replies) => {
+                let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
+                reply_to_probes(replies, if is_refused { ProbeOutcome::Refused } else { ProbeOutcome::Silent });
+                // Without a link, the dialer's attempts lead to a relay.
+                if self.shared.link(node).is_some() {
+                    self.dial_relayed(node);
+                }
             }
-            Dial::Probe(_, replies) => reply_to_probes(replies, ProbeOutcome::Silent),
-            Dial::Join(reply) => {
+            Dial::Connect(reply) => {
                 let _ = reply.send(Err(error));
             }
         }
@@ -111,16 +121,19 @@ impl EventLoop {
     /// Reports what a new connection has measured of the path to its node.
     pub(super) fn report_path(&mut self, id: ConnectionId) {
         let Some(connection) = self.connections.get(&id) else { return };
-        let Some(round_trip) = self.sockets.round_trip(connection.remote) else { return };
+        let Some(socket) = self.shared.sockets.info(connection.remote, Instant::now()) else { return };
         let node = connection.node();
-        let sample = PathSample { round_trip, is_outbound: connection.dialled };
+        // The hop behind a relay is taken to be as long as the one to it.
+        let round_trip = socket.round_trip_min * if connection.relay.is_some() { 2 } else { 1 };
+        let is_relayed = self.shared.link(node).is_some_and(|link| link.relay.is_some());
+        let sample = PathSample { round_trip, is_outbound: connection.dialled, is_relayed };
         self.emit(node, TransportEvent::PathMeasured { node, sample });
     }
 
     pub(super) fn attempt_ended(&mut self, member: Option<NodeId>, address: SocketAddr, outcome: Outcome) {
         if let Some(node) = member {
             self.dialer.on_attempt_ended(node, address, outcome, self.time());
-            if matches!(outcome, Outcome::Refused | Outcome::Failed) {
+            if matches!(outcome, Outcome::Refused | Outcome::Failed) && !self.dial_relayed(node) {
                 self.link_waiters.remove(&node);
             }
         }
@@ -140,13 +153,4 @@ pub(super) fn reply_to_probes(replies: Vec<oneshot::Sender<ProbeOutcome>>, outco
     for reply in replies {
         let _ = reply.send(outcome);
     }
-}
-
-/// Waits for the first bytes on an inbound connection, and rejects it if the peer has already closed it. An overloaded
-/// node has a backlog of such connections, and their handshakes would starve the live ones.
-pub(super) async fn wait_for_first_bytes(stream: TcpStream, end: ConnectedPoint) -> io::Result<TcpStream> {
-    if end.is_listener() && timeout(FIRST_BYTES_TIMEOUT, stream.0.ready(Interest::READABLE)).await??.is_read_closed() {
-        return Err(io::ErrorKind::ConnectionAborted.into());
-    }
-    Ok(stream)
 }

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 
 use super::EventLoop;
 use crate::transport::link::Link;
-use crate::transport::protocols::{self, API, DATAGRAMS, HELLO, PACKETS, RENEW, SECRET, TUNNEL};
+use crate::transport::protocols::{self, API, DATAGRAMS, HELLO, PACKETS, RELAY_HOP, RELAY_STOP, RENEW, SECRET, TUNNEL};
 use crate::transport::state::SharedState;
 use crate::transport::stream::PeerStream;
 use crate::transport::wire::Purpose;
@@ -32,6 +32,8 @@ impl EventLoop {
             protocol if *protocol == DATAGRAMS => self.emit(from, TransportEvent::Datagrams { from, stream }),
             protocol if *protocol == PACKETS => self.emit(from, TransportEvent::Packets { from, stream }),
             protocol if *protocol == API => self.emit(from, TransportEvent::Api { from, stream }),
+            protocol if *protocol == RELAY_HOP && link.relay.is_none() => self.on_hop_stream(from, stream),
+            protocol if *protocol == RELAY_STOP && link.relay.is_none() => self.on_stop_stream(link, stream),
             protocol if *protocol == RENEW => {
                 let shared = self.shared.clone();
                 let events = self.events.clone();
@@ -57,7 +59,7 @@ impl EventLoop {
                     }
                 });
             }
-            _ => {} // A link has no use for a join or a second control stream.
+            _ => {} // A link has no use for a join, a second control stream or a circuit within a circuit.
         }
     }
 }

@@ -1,5 +1,8 @@
-//! Replaces a stalled link as soon as a new connection works, as after an outage or a change of a NAT's address.
+//! Replaces a stalled link as soon as a new connection works, as after an outage or a change of address.
 
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, UdpSocket};
 use std::sync::Arc;
 
 use shoal_protocol::NodeId;
@@ -14,13 +17,30 @@ const DRAINING_MAX: usize = 3;
 impl EventLoop {
     /// Probes a node whose link is stalled. If it answers, the probe's connection becomes the link.
     pub(super) fn redial(&mut self, node: NodeId) {
-        if let Some(link) = self.shared.link(node).filter(|link| self.may_replace(link)) {
+        let Some(link) = self.shared.link(node).filter(|link| self.may_replace(link)) else { return };
+        if link.relay.is_some() {
+            self.dial_relayed(node);
+        } else {
             self.probe(node, if link.peer.dialled { link.remote } else { link.peer.advertise }, None);
         }
     }
 
+    /// Dials again where a link's source address has left this machine, before the other end takes it for dead.
+    pub(super) fn check_local_addresses(&mut self) {
+        let mut checked = BTreeMap::new();
+        for link in self.shared.links() {
+            let Some(socket) = self.shared.socket_of(&link) else { continue };
+            let is_gone = *checked.entry(socket.local).or_insert_with(|| !is_local(socket.local));
+            link.set_obsolete(is_gone);
+            if is_gone {
+                self.redial(link.node());
+            }
+        }
+    }
+
+    /// Returns true if a direct connection would be better than a link.
     pub(super) fn may_replace(&self, link: &Link) -> bool {
-        link.is_stalled() && self.links_with(link.peer.certificate.node).count() <= DRAINING_MAX
+        (link.is_stalled() || link.relay.is_some()) && self.links_with(link.node()).count() <= DRAINING_MAX
     }
 
     /// Closes the replaced links to a node that has no link any more. It might take one of them for the present one.
@@ -34,4 +54,8 @@ impl EventLoop {
             (link.peer.certificate.node == node).then_some(link)
         })
     }
+}
+
+fn is_local(ip: IpAddr) -> bool {
+    !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::transport::SecretError;
-use crate::transport::event_loop::{self, Behaviour};
 use crate::transport::protocols::{self, CONTROL, HELLO, JOIN};
+use crate::transport::swarm::Behaviour;
 use crate::transport::wire::{self, Hello, HelloReply, Introduction, JoinResponse, JoinStep, Purpose};
 use futures::StreamExt;
 use libp2p::StreamProtocol;
@@ -26,7 +26,7 @@ pub(super) struct Intruder {
 
 impl Intruder {
     pub(super) async fn connect(key: &NodeKey, to: SocketAddr) -> Self {
-        let mut swarm = event_loop::build_swarm(key, socket::Sockets::default()).unwrap();
+        let mut swarm = swarm::build_swarm(key, Default::default(), Default::default()).unwrap();
         let address = format!("/ip4/{}/tcp/{}", to.ip(), to.port()).parse().unwrap();
         swarm.dial(DialOpts::unknown_peer_id().address(address).allocate_new_port().build()).unwrap();
         let connected = async {

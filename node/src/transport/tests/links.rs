@@ -19,7 +19,7 @@ async fn messages_arrive_in_order_both_ways() {
         assert_eq!(number(&b.expect_message(a.id).await), count);
         assert_eq!(number(&a.expect_message(b.id).await), count);
     }
-    assert_eq!(a.handle.node_at(b.address()), Some(b.id));
+    assert_eq!(a.handle.sample_links()[&b.id].address, Some(b.address()));
     assert!(!a.handle.send(NodeId(1), &gossip(0), Priority::High), "nobody there");
 }
 

@@ -62,7 +62,7 @@ async fn a_stalled_link_is_replaced_and_keeps_its_tunnels() {
     assert_eq!(tokio::time::timeout(DEADLINE, far.read_u8()).await.unwrap().unwrap(), 8);
 }
 
-async fn tunnel(from: &TestNode, to: &mut TestNode) -> (PeerStream, PeerStream) {
+pub(super) async fn tunnel(from: &TestNode, to: &mut TestNode) -> (PeerStream, PeerStream) {
     let mut near = from.handle.open_tunnel(to.id).await.unwrap();
     near.write_u8(0).await.unwrap();
     near.flush().await.unwrap();

@@ -38,6 +38,7 @@ fn needs_manager(message: &PeerMessage) -> bool {
         | PeerMessage::Ping { .. }
         | PeerMessage::Pong { .. }
         | PeerMessage::Gossip(_)
+        | PeerMessage::LinkReport(_)
         | PeerMessage::ReportRequest { .. }
         | PeerMessage::Probe { .. }
         | PeerMessage::Probed { .. }
@@ -67,8 +68,8 @@ impl Control {
                 self.outbox.send(from, PeerMessage::Pong { digest: self.replica.store().digest() });
             }
             PeerMessage::Pong { digest } => self.handle_pong(from, digest, now),
-            // The runtime passes these to the gossip shell instead.
-            PeerMessage::Gossip(_) => {}
+            // The runtime passes these to gossip and to the link-state table instead.
+            PeerMessage::Gossip(_) | PeerMessage::LinkReport(_) => {}
             // The voters of a later lineage count once this node follows it.
             PeerMessage::Lease(LeaseMessage::StaleVoters { current: set } | LeaseMessage::Decided(set))
                 if set.lineage() > self.replica.store().lineage_id() =>

@@ -135,8 +135,8 @@ impl Nodes {
 
     /// Passes the cluster's heartbeat period to the view.
     pub(crate) fn update_heartbeat(&mut self, store: &Store, now: Time) {
-        let period_ns = store.cluster().map_or(0, |cluster| cluster.shown().dispatcher.heartbeat_period);
-        self.view.handle_event(view::Event::Heartbeat(Duration::from_nanos(period_ns)), now);
+        let period = store.cluster().and_then(|cluster| cluster.shown().dispatcher.chosen_period());
+        self.view.handle_event(view::Event::Heartbeat(period.unwrap_or_default()), now);
     }
 
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {

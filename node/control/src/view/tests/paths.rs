@@ -11,12 +11,14 @@ struct Conditions {
     round_trip_ms: u64,
     ping_ms: u64,
     is_dialable: bool,
+    is_relayed: bool,
 }
 
-const LAN: Conditions = Conditions { round_trip_ms: 1, ping_ms: 1, is_dialable: true };
+const LAN: Conditions = Conditions { round_trip_ms: 1, ping_ms: 1, is_dialable: true, is_relayed: false };
 const BUSY: Conditions = Conditions { ping_ms: 12, ..LAN };
 const FAR: Conditions = Conditions { round_trip_ms: 30, ping_ms: 30, ..LAN };
 const NAT: Conditions = Conditions { is_dialable: false, ..LAN };
+const RELAYED: Conditions = Conditions { is_relayed: true, ..NAT };
 
 struct Judge {
     view: View,
@@ -38,7 +40,11 @@ impl Judge {
     }
 
     fn measure(&mut self, path: Conditions, is_outbound: bool) {
-        let sample = PathSample { round_trip: Duration::from_millis(path.round_trip_ms), is_outbound };
+        let sample = PathSample {
+            round_trip: Duration::from_millis(path.round_trip_ms),
+            is_outbound,
+            is_relayed: path.is_relayed,
+        };
         self.handle(Event::PathMeasured { node: NODE, sample });
     }
 
@@ -87,8 +93,9 @@ fn silence_is_judged_by_the_path_and_a_closed_socket_at_once() {
         ("silent behind NAT", NAT, 0, Silent, 15),
         ("closed on a LAN", LAN, 0, Refused, 0),
         ("closed and far", FAR, 0, Refused, 0),
-        ("a router that has always refused", NAT, 0, Refused, 15),
-        ("Swarm's default is no choice", LAN, 5, Silent, 1),
+        ("closed behind NAT, and no new connection", NAT, 0, Refused, 2),
+        ("closed by a relay", RELAYED, 0, Refused, 15),
+        ("Swarm's default was chosen", LAN, 5, Silent, 15),
         ("a long heartbeat on a LAN", LAN, 10, Silent, 30),
         ("a short heartbeat and far", FAR, 1, Silent, 3),
         ("closed despite a long heartbeat", FAR, 10, Refused, 0),
@@ -100,6 +107,11 @@ fn silence_is_judged_by_the_path_and_a_closed_socket_at_once() {
         }
         assert_eq!(judge.verdict(outcome, 60_000), Some(want_s), "{name}");
     }
+}
+
+#[test]
+fn a_router_that_has_always_refused_proves_nothing() {
+    assert_eq!(Judge::new(NAT).verdict(Refused, 60_000), Some(15));
 }
 
 #[test]

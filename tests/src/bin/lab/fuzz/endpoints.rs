@@ -102,6 +102,7 @@ pub const ENDPOINTS: [Endpoint; 131] = [
     node("GET", "/events", events),
     node("GET", "/metrics", |_| plain(NO_NAMES)),
     node("GET", "/shoal/status", |_| plain(NO_NAMES)),
+    node("GET", "/shoal/links", |_| plain(NO_NAMES)),
     node("GET", "/shoal/networks/check", |_| plain(NO_NAMES)),
     node("GET", "/shoal/images", |_| query(NO_NAMES, vec![("node", json!("self"))])),
     node("GET", "/shoal/stats", |_| plain(NO_NAMES)),

@@ -1,0 +1,184 @@
+//! Joins the [link-state table](shoal_control::links) to the transport and to gossip, and performs what it decides.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use shoal_control::core::Event;
+use shoal_control::findings::Findings;
+use shoal_control::links::{Action, Links, MtuOutcome, PeerSample};
+use shoal_control::view::Health;
+use shoal_protocol::NodeId;
+use shoal_protocol::message::PeerMessage;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+
+use super::Member;
+use crate::disk::KnownPeer;
+use crate::gossip::{Advertised, Gossip, GossipConfig, GossipError};
+use crate::runtime::clock;
+use crate::runtime::metrics::links::LinkMetrics;
+use crate::transport::{Priority, TransportHandle};
+
+/// Upper bound on queued frames of gossip. Further ones are dropped, which is safe as gossip repeats itself.
+const GOSSIP_MAX: usize = 64;
+
+/// Upper bound on the bytes of another node's report. A longer one counts as empty.
+const REPORT_BYTES_MAX: usize = 32 << 10;
+
+/// The table with its I/O.
+pub(in crate::runtime) struct LinkState {
+    pub(in crate::runtime) table: Links,
+    pub(super) gossip: Gossip,
+    pub(super) gossiped: watch::Receiver<Advertised>,
+    /// The gossiped reports that the table has got.
+    applied: BTreeMap<NodeId, Option<Arc<str>>>,
+    /// The addresses that `Control` knows, and the members that are dialled on demand.
+    known: BTreeMap<NodeId, Vec<SocketAddr>>,
+    far: BTreeSet<NodeId>,
+    mtu_probes: JoinSet<(NodeId, MtuOutcome)>,
+    metrics: LinkMetrics,
+}
+
+impl LinkState {
+    pub(in crate::runtime) async fn start(
+        config: GossipConfig,
+        transport: TransportHandle,
+        metrics: LinkMetrics,
+    ) -> Result<Self, GossipError> {
+        let table = Links::new(config.key.node_id(), rand::random());
+        let (sender, gossiped) = watch::channel(Advertised::new());
+        let (outbound, mut frames) = mpsc::channel(GOSSIP_MAX);
+        let gossip = Gossip::spawn(config, outbound, sender).await?;
+        tokio::spawn(async move {
+            while let Some((node, bytes)) = frames.recv().await {
+                transport.send(node, &PeerMessage::Gossip(bytes), Priority::Bulk);
+            }
+        });
+        Ok(Self {
+            table,
+            gossip,
+            gossiped,
+            applied: BTreeMap::new(),
+            known: BTreeMap::new(),
+            far: BTreeSet::new(),
+            mtu_probes: JoinSet::new(),
+            metrics,
+        })
+    }
+
+    /// Passes a node's report to the table. One that cannot be read counts as empty.
+    pub(super) fn receive_report(&mut self, from: NodeId, json: &str) {
+        let report = (json.len() <= REPORT_BYTES_MAX).then(|| serde_json::from_str(json).ok());
+        self.table.on_report(from, report.flatten().unwrap_or_default());
+    }
+
+    fn apply_gossiped_reports(&mut self, peers: &BTreeMap<NodeId, PeerSample>) {
+        self.applied.retain(|node, _| peers.contains_key(node));
+        let gossiped = self.gossiped.borrow().clone();
+        for (node, said) in gossiped.into_iter().filter(|(node, _)| peers.contains_key(node)) {
+            if self.applied.insert(node, said.report.clone()).flatten() != said.report {
+                self.receive_report(node, said.report.as_deref().unwrap_or_default());
+            }
+        }
+    }
+
+    fn report(&self) -> String {
+        serde_json::to_string(self.table.report()).expect("a report has only texts and numbers")
+    }
+}
+
+impl Drop for LinkState {
+    fn drop(&mut self) {
+        self.metrics.set(Vec::new());
+    }
+}
+
+impl Member {
+    /// Applies the gossiped addresses of nodes that are not connected. An address from a live link takes precedence.
+    pub(super) fn apply_gossip(&mut self) {
+        let mut advertised = self.links.gossiped.borrow_and_update().clone();
+        advertised.retain(|node, _| !self.control.nodes().connected().contains_key(node));
+        advertised.into_iter().for_each(|(node, said)| self.handle(Event::Address { node, address: said.address }));
+        self.links.table.mark_changed();
+    }
+
+    /// Replaces the members to dial.
+    pub(super) fn set_addresses(&mut self, known: BTreeMap<NodeId, Vec<SocketAddr>>, far: BTreeSet<NodeId>) {
+        self.transport.set_far(far.clone());
+        self.links.known = known;
+        self.links.far = far;
+        self.links.table.mark_changed();
+        self.update_addresses();
+    }
+
+    /// Updates the table if that is due. It needs no timer, as the failure detector ticks more often.
+    pub(super) fn update_links_if_due(&mut self) {
+        let now = clock::now().time;
+        while let Some(Ok((node, outcome))) = self.links.mtu_probes.try_join_next() {
+            self.links.table.on_mtu_probed(node, outcome, now);
+        }
+        if !self.links.table.is_due(now) {
+            return;
+        }
+        let peers = self.sample_peers();
+        let topology = self.control.nodes().topology();
+        if !topology.is_star() {
+            self.links.apply_gossiped_reports(&peers);
+        }
+        for action in self.links.table.update(peers, topology, now) {
+            match action {
+                Action::Publish => self.links.gossip.publish(self.links.report()),
+                Action::Gossip(node) => self.links.gossip.gossip_with(node),
+                Action::SendReport(node) => {
+                    self.transport.send(node, &PeerMessage::LinkReport(self.links.report()), Priority::High);
+                }
+                Action::SetRelays(relays) => self.transport.set_relays(relays),
+                Action::UpdateAddresses => self.update_addresses(),
+                Action::ProbeMtu(node) => {
+                    let transport = self.transport.clone();
+                    self.links.mtu_probes.spawn(async move { (node, transport.probe_mtu(node).await) });
+                }
+                Action::LimitPackets(node, bytes) => {
+                    match bytes {
+                        Some(bytes) => tracing::warn!(%node, bytes, "large packets vanish; sending smaller ones"),
+                        None => tracing::info!(%node, "sending packets of the full size again"),
+                    }
+                    self.transport.limit_packets(node, bytes);
+                }
+            }
+        }
+        self.links.metrics.set(self.links.table.own());
+    }
+
+    /// Returns what `shoal status` says of the cluster's links.
+    pub(in crate::runtime) fn link_findings(&self) -> Findings {
+        self.links.table.findings(|node| self.control.store().hostname_or_id(node), clock::now().time)
+    }
+
+    fn sample_peers(&self) -> BTreeMap<NodeId, PeerSample> {
+        let links = self.transport.sample_links();
+        let near = self.links.known.keys().filter(|node| !self.links.far.contains(node) && !links.contains_key(node));
+        let sample = |node: NodeId| PeerSample {
+            is_alive: self.control.nodes().health(node) == Health::Alive,
+            is_manager: self.control.roles().is_manager(node),
+            link: links.get(&node).copied(),
+        };
+        near.chain(links.keys()).map(|node| (*node, sample(*node))).collect()
+    }
+
+    /// Gives the transport and the disk the members' own addresses, followed by those at which they were observed.
+    fn update_addresses(&self) {
+        let mut known = self.links.known.clone();
+        let mut address_book = Vec::new();
+        for (node, addresses) in known.iter_mut().filter(|(node, _)| !self.links.far.contains(node)) {
+            let observed = self.links.table.observed_addresses(*node).iter();
+            addresses.extend(observed.filter(|address| !self.links.known[node].contains(address)));
+            address_book.push(KnownPeer { id: *node, addresses: addresses.clone() });
+        }
+        if *self.peers.borrow() != address_book {
+            self.peers.send_replace(address_book);
+        }
+        self.transport.set_peers(known);
+    }
+}

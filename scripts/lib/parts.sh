@@ -159,6 +159,15 @@ run_links() {
   run_cluster
 }
 
+part relays 20 'real clusters: relays, gossip and new addresses' \
+  node/src/{gossip,transport,runtime/member/link_state} node/control/src/{dialer,links}
+claims_modules relays
+run_relays() {
+  need docker-registry docker-registry
+  stage 'build release e5d2c459' scripts/build-release e5d2c459
+  run_cluster
+}
+
 part databases 10 'real clusters: volumes that move, and PostgreSQL while machines fail' \
   node/containers/src/{moves,embedded/volumes,embedded/storage/volumes} node/control/src/orchestrator tests/src/database tests/stacks/database
 claims_modules database volumes

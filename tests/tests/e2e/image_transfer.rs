@@ -69,7 +69,7 @@ fn share(lab: &Lab, bytes: usize) -> Result<()> {
 }
 
 /// Returns a layer with busybox, and a file of so many bytes that no compression makes smaller.
-fn layer(bytes: usize) -> Result<Vec<u8>> {
+pub(crate) fn layer(bytes: usize) -> Result<Vec<u8>> {
     let mut noise = vec![0; bytes];
     StdRng::seed_from_u64(1).fill_bytes(&mut noise);
     let mut layer = tar::Builder::new(Vec::new());

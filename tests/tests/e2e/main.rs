@@ -57,6 +57,7 @@ mod readmission;
 mod recovery;
 mod registry;
 mod rejoin;
+mod relays;
 mod released;
 mod roles;
 mod run;

@@ -6,7 +6,7 @@
 //! streams for tunnels, API calls, certificate renewals and secrets. This module makes no decisions about the cluster:
 //! its owner tells it who is a member, who is banned and who may join.
 //!
-//! Some protocols have several names, one for each level ([`Level`]) that this version works with. The dialling node
+//! Some protocols have several names, one for each level that this version works with. The dialling node
 //! proposes the highest first, so both nodes know what the other one reads. If they have nothing in common, the owner
 //! learns that the other node is there and *incompatible*.
 //!
@@ -20,7 +20,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use shoal_control::core::AccessError;
 use shoal_control::dialer::Relays;
@@ -28,14 +27,16 @@ use shoal_control::links::LinkSample;
 use shoal_control::view::{PathSample, ProbeOutcome};
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::token::{Role, RoleGrant};
-use shoal_protocol::{Level, NodeId, TaskId, WallTime};
+use shoal_protocol::{NodeId, TaskId, WallTime};
 use tokio::sync::{mpsc, oneshot};
 use zeroize::Zeroizing;
 
 use shoal_identity::{Membership, NodeKey};
 
 mod activity;
+mod backpressure;
 mod behaviour;
+mod bypass;
 mod circuits;
 mod event_loop;
 mod framing;
@@ -49,6 +50,7 @@ mod multiaddr;
 mod protocols;
 mod rate_limiter;
 mod secret;
+mod send;
 mod socket;
 mod state;
 mod stream;
@@ -269,30 +271,6 @@ impl TransportHandle {
         self.shared.advertise
     }
 
-    /// Queues a message for a linked node. Returns false and drops the message if there is no link, if the queue is
-    /// full, or if the node runs a version that does not know such a message. Never waits.
-    pub fn send(&self, to: NodeId, message: &PeerMessage, priority: Priority) -> bool {
-        self.shared.link(to).is_some_and(|link| send_on(&link, message, priority))
-    }
-
-    /// Like [`TransportHandle::send`], but drops the message if the peer has restarted since `incarnation`. Otherwise a
-    /// lagging caller could deliver a reply to a new process that has lost the unsaved state behind the request.
-    pub fn send_to_incarnation(&self, to: NodeId, incarnation: u64, message: &PeerMessage, priority: Priority) -> bool {
-        let link = self.shared.link(to).filter(|link| link.peer.incarnation == incarnation);
-        link.is_some_and(|link| send_on(&link, message, priority))
-    }
-
-    /// Queues a message for several nodes, like [`TransportHandle::send`]. It is encoded once for each level.
-    pub fn send_all(&self, to: &[NodeId], message: &PeerMessage) {
-        let mut frames = BTreeMap::new();
-        let needed = message.level();
-        for link in to.iter().filter_map(|node| self.shared.link(*node)).filter(|link| link.level >= needed) {
-            if let Some(frame) = frames.entry(link.level).or_insert_with(|| encode(message, link.level)) {
-                link.send(frame.clone(), Priority::High);
-            }
-        }
-    }
-
     /// Returns a node if it is linked.
     pub fn peer(&self, node: NodeId) -> Option<PeerInfo> {
         self.shared.link(node).map(|link| state::peer_info(&link))
@@ -470,27 +448,6 @@ async fn request_decision<T>(
         decision.await.ok()
     };
     tokio::time::timeout(limit, decide).await.ok()?
-}
-
-fn send_on(link: &link::Link, message: &PeerMessage, priority: Priority) -> bool {
-    // The highest level that a message can have is that of this version.
-    if link.level < Level::CURRENT && message.level() > link.level {
-        let node = link.peer.certificate.node;
-        tracing::debug!(%node, level = %link.level, "dropped a message that the peer's version cannot read");
-        return false;
-    }
-    encode(message, link.level).is_some_and(|frame| link.send(frame, priority))
-}
-
-/// Encodes a message. One that is too large for a frame is a bug of this node: it is logged and not sent.
-fn encode(message: &PeerMessage, level: Level) -> Option<Bytes> {
-    match message.encode(level) {
-        Ok(frame) => Some(frame.into()),
-        Err(error) => {
-            tracing::error!(%error, "failed to encode a message for other nodes");
-            None
-        }
-    }
 }
 
 #[cfg(test)]

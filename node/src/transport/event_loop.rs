@@ -35,6 +35,7 @@ use super::wire::Purpose;
 use super::{Refusal, TransportConfig, TransportError, TransportEvent};
 
 mod admission;
+mod bypass;
 mod connection;
 mod dial;
 mod link_streams;
@@ -343,6 +344,9 @@ impl EventLoop {
         for address in changes.dials {
             self.dial_seed(address);
         }
+        for node in changes.bypasses {
+            self.dial_bypass(node);
+        }
         if changes.retry {
             self.dialer.reset_backoff(self.time());
         }
@@ -387,7 +391,7 @@ impl EventLoop {
                 State::Admitted(peer) if !is_admitted(&peer.certificate) => rejected.push(*id),
                 State::Linked(link) if !is_admitted(&link.certificate()) || link.level < lowest => link.close(),
                 State::New | State::Handshaking | State::Closing | State::Joining => {}
-                State::Admitted(_) | State::Linked(_) => {}
+                State::Admitted(_) | State::Linked(_) | State::Bypass => {}
             }
         }
         drop(admission);

@@ -26,6 +26,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::activity::Activity;
+use super::bypass::Bypass;
 use super::protocols::{DATAGRAMS, PACKETS};
 use super::stream::{LinkTie, PeerStream};
 use super::wire::{self, LENGTH_BYTES};
@@ -103,7 +104,8 @@ pub(super) struct Link {
     queued: Arc<AtomicUsize>,
     closing: CancellationToken,
     /// Cancelled when the link is replaced or closed.
-    retired: CancellationToken,
+    pub(super) retired: CancellationToken,
+    pub(super) bypass: Bypass,
     replaced: AtomicBool,
     activity: Arc<Activity>,
     /// Time without received data after which the link is closed.
@@ -164,6 +166,7 @@ impl Link {
             queued: Arc::default(),
             retired: closing.child_token(),
             closing,
+            bypass: Bypass::default(),
             activity: Arc::default(),
             patience: Mutex::new(SILENCE_MAX),
             stalled: AtomicBool::new(false),
@@ -365,6 +368,8 @@ impl Link {
             silence = Duration::ZERO;
             self.stalled.store(false, Ordering::Relaxed);
             self.last_read_ms.store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
+            // A ping may be waiting behind bulk data, so the keep-alive of a link in use stands in for its answer.
+            let is_keepalive = buffer[..] == [0; LENGTH_BYTES] && self.has_streams();
             loop {
                 match take_message(&mut buffer) {
                     Ok(Some(received)) => {
@@ -380,8 +385,8 @@ impl Link {
                     Err(violation) => return Some(violation),
                 }
             }
-            if has_read && !buffer.is_empty() {
-                self.activity.record(); // a long message is arriving
+            if is_keepalive || has_read && !buffer.is_empty() {
+                self.activity.record(); // or a long message is arriving
             }
         }
     }
@@ -402,7 +407,7 @@ impl Link {
         }
     }
 
-    fn has_streams(&self) -> bool {
+    pub(super) fn has_streams(&self) -> bool {
         Arc::strong_count(&self.activity) > 1
     }
 

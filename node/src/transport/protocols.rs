@@ -27,6 +27,8 @@ pub(super) const PACKETS: StreamProtocol = StreamProtocol::new("/shoal/packets/1
 pub(super) const API: StreamProtocol = StreamProtocol::new("/shoal/api/1");
 pub(super) const RENEW: StreamProtocol = StreamProtocol::new("/shoal/renew/1");
 pub(super) const SECRET: StreamProtocol = StreamProtocol::new("/shoal/secret/2");
+/// The only stream of a [second connection](super::bypass) between two managers.
+pub(super) const LEASES: StreamProtocol = StreamProtocol::new("/shoal/leases/1");
 /// Asks a relay for a circuit to a third node.
 pub(super) const RELAY_HOP: StreamProtocol = StreamProtocol::new("/shoal/relay/hop/1");
 /// The other half of a circuit, from the relay to that node.

@@ -49,6 +49,8 @@ pub(super) struct SocketInfo {
     /// The smoothed round-trip time, which includes delayed acknowledgements.
     pub(super) round_trip: Duration,
     pub(super) segments: Segments,
+    /// True if data waits for the congestion window.
+    pub(super) has_backlog: bool,
     /// The path MTU in bytes, as far as ICMP has told it.
     pub(super) mtu: u32,
 }
@@ -106,8 +108,13 @@ impl Sockets {
             round_trip: Duration::from_micros(info.tcpi_rtt.into()),
             segments: Segments {
                 sent: info.tcpi_data_segs_out,
-                lost: info.tcpi_total_retrans.saturating_sub(info.tcpi_dsack_dups),
+                // Timeouts that are still unanswered are an outage so far.
+                lost: info
+                    .tcpi_total_retrans
+                    .saturating_sub(info.tcpi_dsack_dups)
+                    .saturating_sub(info.tcpi_retransmits.into()),
             },
+            has_backlog: info.tcpi_notsent_bytes > 0,
             mtu: info.tcpi_pmtu,
         })
     }

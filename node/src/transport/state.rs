@@ -64,6 +64,8 @@ pub(super) struct PendingChanges {
     pub(super) peers: Option<BTreeMap<NodeId, Vec<SocketAddr>>>,
     pub(super) far: Option<BTreeSet<NodeId>>,
     pub(super) relays: Option<Relays>,
+    /// The linked nodes to which a bypass is to be dialled.
+    pub(super) bypasses: BTreeSet<NodeId>,
     pub(super) dials: BTreeSet<SocketAddr>,
     pub(super) recheck_admission: bool,
     /// True if nodes that refused this one, or were refused, may be admitted now.

@@ -15,11 +15,12 @@ use tokio::io::Interest;
 use tokio::time::timeout;
 
 use super::TransportError;
+use super::backpressure::WithBackpressure;
 use super::behaviour::Streams;
 use super::circuits::Circuits;
 use super::handshake_limits::HandshakeLimits;
 use super::protocols::{
-    API, CONTROL, DATAGRAMS, FRAMED, HELLO, JOIN, PACKETS, RELAY_HOP, RELAY_STOP, RENEW, SECRET, TUNNEL, names,
+    API, CONTROL, DATAGRAMS, FRAMED, HELLO, JOIN, LEASES, PACKETS, RELAY_HOP, RELAY_STOP, RENEW, SECRET, TUNNEL, names,
 };
 use super::socket::Sockets;
 
@@ -32,8 +33,9 @@ const NEGOTIATING_MAX: usize = 64;
 /// Maximum number of concurrent dials. More fail and are tried again later.
 const DIALS_MAX: u32 = 128;
 
-/// Maximum number of connections with one peer: both sides may dial at once, and each may probe.
-const PER_PEER_MAX: u32 = 8;
+/// Maximum number of connections with one peer: the link, its bypass, links that drain, and the dials and probes of
+/// both sides.
+const PER_PEER_MAX: u32 = 12;
 
 /// Maximum number of connections. More are refused.
 const CONNECTIONS_MAX: u32 = 4096;
@@ -73,14 +75,14 @@ pub(super) fn build_swarm(
         .or_transport(circuits)
         .upgrade(Version::V1Lazy)
         .authenticate(noise)
-        .multiplex(yamux)
+        .multiplex(WithBackpressure(yamux))
         .timeout(HANDSHAKE_TIMEOUT)
         .boxed();
     let limits = connection_limits::ConnectionLimits::default()
         .with_max_pending_outgoing(Some(DIALS_MAX))
         .with_max_established_per_peer(Some(PER_PEER_MAX))
         .with_max_established(Some(CONNECTIONS_MAX));
-    let others = [HELLO, TUNNEL, DATAGRAMS, PACKETS, API, RENEW, SECRET, RELAY_HOP, RELAY_STOP];
+    let others = [HELLO, LEASES, TUNNEL, DATAGRAMS, PACKETS, API, RENEW, SECRET, RELAY_HOP, RELAY_STOP];
     let others = others.into_iter().chain(FRAMED.map(|(_, framed)| framed));
     let behaviour = Behaviour {
         limits: connection_limits::Behaviour::new(limits),

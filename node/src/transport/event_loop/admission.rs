@@ -20,7 +20,7 @@ use crate::transport::behaviour::Inbound;
 use crate::transport::handshake::{self, Outcome};
 use crate::transport::handshake_limits::{self, Unadmitted};
 use crate::transport::link::{Link, Peer};
-use crate::transport::protocols::{CONTROL, HELLO, JOIN, level_of, names};
+use crate::transport::protocols::{CONTROL, HELLO, JOIN, LEASES, level_of, names};
 use crate::transport::state::SharedState;
 use crate::transport::stream::PeerStream;
 use crate::transport::wire::Purpose;
@@ -92,6 +92,7 @@ impl EventLoop {
                     let _ = task_events.send(TaskEvent::Close(id)).await;
                 });
             }
+            Dial::Bypass => self.open_bypass(id, peer, node),
             Dial::Relayed(wanted) if wanted != node => {
                 self.on_relay_failed(wanted);
                 self.close(id);
@@ -160,6 +161,9 @@ impl EventLoop {
                     let _ = task_events.send(event).await;
                 });
             }
+            (State::New, protocol) if protocol == LEASES && !connection.dialled => {
+                self.accept_bypass(id, NodeId::from_public_key(&public_key), PeerStream::new(stream));
+            }
             (State::New, protocol) if !connection.dialled && connection.relay.is_none() => {
                 if let Some(level) = level_of(&protocol, &JOIN) {
                     self.serve_join(id, public_key, remote, level, PeerStream::new(stream));
@@ -176,7 +180,10 @@ impl EventLoop {
                 self.on_link_stream(&link, public_key, &protocol, stream);
             }
             // A peer that is not admitted may not open other streams. Dropping the stream resets it.
-            (State::New | State::Handshaking | State::Closing | State::Joining | State::Admitted(_), _) => {}
+            (
+                State::New | State::Handshaking | State::Closing | State::Joining | State::Admitted(_) | State::Bypass,
+                _,
+            ) => {}
         }
     }
 
@@ -367,6 +374,7 @@ impl EventLoop {
         let reader = link.run(stream, queues, predecessor, self.events.clone(), redial, ended);
         self.readers.insert(node, reader);
         self.report_path(id);
+        self.trim_draining(&link);
         self.move_circuits(node);
     }
 
@@ -410,7 +418,7 @@ impl EventLoop {
         self.connections.values().any(|connection| match connection.state {
             State::Handshaking => connection.dialled && connection.node() == node,
             State::Admitted(_) => (connection.dialled || !dialled_only) && connection.node() == node,
-            State::New | State::Closing | State::Joining | State::Linked(_) => false,
+            State::New | State::Closing | State::Joining | State::Linked(_) | State::Bypass => false,
         })
     }
 

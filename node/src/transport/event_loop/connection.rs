@@ -24,6 +24,8 @@ pub(super) enum State {
     Admitted(Peer),
     /// The connection carries the link.
     Linked(Arc<Link>),
+    /// The connection carries the bypass of a link.
+    Bypass,
 }
 
 #[derive(Debug)]
@@ -49,7 +51,7 @@ impl Connection {
             State::New | State::Handshaking | State::Closing | State::Joining => {
                 !self.dialled && self.deadline.is_some()
             }
-            State::Admitted(_) | State::Linked(_) => false,
+            State::Admitted(_) | State::Linked(_) | State::Bypass => false,
         }
     }
 }

@@ -28,6 +28,7 @@ pub(super) enum Dial {
     /// A member, through a relay.
     Relayed(NodeId),
     Seed,
+    Bypass,
     /// A liveness probe, with the callers that wait for its result.
     Probe(NodeId, Vec<oneshot::Sender<ProbeOutcome>>),
     Connect(oneshot::Sender<io::Result<(PeerId, ConnectionId)>>),
@@ -75,7 +76,7 @@ impl EventLoop {
         let address = link.and_then(|link| link.observed_address()).unwrap_or(address);
         let pending = self.dialling.values_mut().filter_map(|(_, dial)| match dial {
             Dial::Probe(probed, replies) if *probed == node => Some(replies),
-            Dial::Probe(..) | Dial::Member(_) | Dial::Relayed(_) | Dial::Seed | Dial::Connect(_) => None,
+            Dial::Probe(..) | Dial::Member(_) | Dial::Relayed(_) | Dial::Seed | Dial::Bypass | Dial::Connect(_) => None,
         });
         let mut pending: Vec<_> = pending.collect();
         match pending.pop() {
@@ -103,7 +104,7 @@ impl EventLoop {
         match dial {
             Dial::Member(node) => self.attempt_ended(Some(node), address, Outcome::Failed),
             Dial::Relayed(node) => self.on_relay_failed(node),
-            Dial::Seed => {}
+            Dial::Seed | Dial::Bypass => {}
             Dial::Probe(node, replies) => {
                 let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
                 reply_to_probes(replies, if is_refused { ProbeOutcome::Refused } else { ProbeOutcome::Silent });

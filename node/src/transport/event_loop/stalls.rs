@@ -11,7 +11,8 @@ use super::EventLoop;
 use super::connection::State;
 use crate::transport::link::Link;
 
-/// Upper bound on the replaced links to one node that drain. With that many, a stalled link has to recover or time out.
+/// Upper bound on the replaced links to one node that drain. While that many are in use, a stalled link has to recover
+/// or time out.
 const DRAINING_MAX: usize = 3;
 
 impl EventLoop {
@@ -40,7 +41,17 @@ impl EventLoop {
 
     /// Returns true if a direct connection would be better than a link.
     pub(super) fn may_replace(&self, link: &Link) -> bool {
-        (link.is_stalled() || link.relay.is_some()) && self.links_with(link.node()).count() <= DRAINING_MAX
+        let in_use = self.links_with(link.node()).filter(|link| link.has_streams());
+        (link.is_stalled() || link.relay.is_some()) && in_use.count() <= DRAINING_MAX
+    }
+
+    /// Closes the oldest unused predecessor of a new link, if it has too many.
+    pub(super) fn trim_draining(&self, new: &Link) {
+        let draining = || self.links_with(new.node()).filter(|link| link.connection != new.connection);
+        if let Some(unused) = draining().find(|link| !link.has_streams()).filter(|_| draining().count() > DRAINING_MAX)
+        {
+            unused.close();
+        }
     }
 
     /// Closes the replaced links to a node that has no link any more. It might take one of them for the present one.

@@ -346,3 +346,20 @@ async fn unadmitted_connections_do_not_keep_others_out() {
         .await;
     assert!(matches!(reply, Ok(HelloReply::Refused(..))), "{reply:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_linked_process_gets_a_bypass() {
+    let cluster = TestCluster::new();
+    let mut a = cluster.node(Role::Manager).await;
+    let mut b = cluster.node(Role::Manager).await;
+    link(&mut a, &mut b).await;
+    let incarnations = (a.handle.shared.incarnation, b.handle.shared.incarnation);
+    for (key, incarnations) in [(NodeKey::generate(), incarnations), (a.key.clone(), (0, incarnations.1))] {
+        let ask = async |mut stream: PeerStream| {
+            wire::write(&mut stream, &incarnations).await?;
+            stream.read_u8().await
+        };
+        assert!(Intruder::connect(&key, b.address()).await.on_stream(protocols::LEASES, ask).await.is_err());
+        assert!(!b.handle.shared.link(a.id).unwrap().bypass.is_open());
+    }
+}

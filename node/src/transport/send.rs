@@ -1,0 +1,70 @@
+//! Encodes messages and queues them on links.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use shoal_protocol::message::PeerMessage;
+use shoal_protocol::{Level, NodeId};
+
+use super::link::Link;
+use super::{Priority, TransportHandle, bypass};
+
+impl TransportHandle {
+    /// Queues a message for a linked node. Returns false and drops the message if there is no link, if the queue is
+    /// full, or if the node runs a version that does not know such a message. Never waits.
+    pub fn send(&self, to: NodeId, message: &PeerMessage, priority: Priority) -> bool {
+        self.shared.link(to).is_some_and(|link| self.send_on(&link, message, priority))
+    }
+
+    /// Like [`TransportHandle::send`], but drops the message if the peer has restarted since `incarnation`. Otherwise a
+    /// lagging caller could deliver a reply to a new process that has lost the unsaved state behind the request.
+    pub fn send_to_incarnation(&self, to: NodeId, incarnation: u64, message: &PeerMessage, priority: Priority) -> bool {
+        let link = self.shared.link(to).filter(|link| link.peer.incarnation == incarnation);
+        link.is_some_and(|link| self.send_on(&link, message, priority))
+    }
+
+    /// Queues a message for several nodes, like [`TransportHandle::send`]. It is encoded once for each level.
+    pub fn send_all(&self, to: &[NodeId], message: &PeerMessage) {
+        let mut frames = BTreeMap::new();
+        let needed = message.level();
+        for link in to.iter().filter_map(|node| self.shared.link(*node)).filter(|link| link.level >= needed) {
+            if let Some(frame) = frames.entry(link.level).or_insert_with(|| encode(message, link.level)) {
+                link.send(frame.clone(), Priority::High);
+                self.copy_to_bypass(&link, message);
+            }
+        }
+    }
+
+    fn send_on(&self, link: &Link, message: &PeerMessage, priority: Priority) -> bool {
+        // The highest level that a message can have is that of this version.
+        if link.level < Level::CURRENT && message.level() > link.level {
+            let node = link.peer.certificate.node;
+            tracing::debug!(%node, level = %link.level, "dropped a message that the peer's version cannot read");
+            return false;
+        }
+        self.copy_to_bypass(link, message);
+        encode(message, link.level).is_some_and(|frame| link.send(frame, priority))
+    }
+
+    /// Sends a renewal of leases past a link's backlog. The end that dialled the link also dials the bypass.
+    fn copy_to_bypass(&self, link: &Link, message: &PeerMessage) {
+        let Some(renewal) = bypass::renewal(message).filter(|_| link.level >= Level::RELAYS) else { return };
+        if link.peer.dialled && link.bypass.take_dial() {
+            self.shared.change(|changes| changes.bypasses.extend([link.node()]));
+        }
+        if self.shared.socket_of(link).is_some_and(|socket| socket.has_backlog) {
+            link.bypass.send(renewal);
+        }
+    }
+}
+
+/// Encodes a message. One that is too large for a frame is a bug of this node: it is logged and not sent.
+fn encode(message: &PeerMessage, level: Level) -> Option<Bytes> {
+    match message.encode(level) {
+        Ok(frame) => Some(frame.into()),
+        Err(error) => {
+            tracing::error!(%error, "failed to encode a message for other nodes");
+            None
+        }
+    }
+}

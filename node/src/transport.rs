@@ -6,13 +6,13 @@
 //! streams for tunnels, API calls, certificate renewals and secrets. This module makes no decisions about the cluster:
 //! its owner tells it who is a member, who is banned and who may join.
 //!
-//! Some protocols have several names, one for each level ([`Level`]) that this version works with. The dialling node
+//! Some protocols have several names, one for each level that this version works with. The dialling node
 //! proposes the highest first, so both nodes know what the other one reads. If they have nothing in common, the owner
 //! learns that the other node is there and *incompatible*.
 //!
 //! Members are dialled until there is a link. A link ends when its connection ends or when nothing was received on it
 //! for four seconds, or as long as the owner's patience with that node. Members that are *far* are dialled only when a
-//! stream to them is opened: see `event_loop/on_demand.rs`.
+//! stream to them is opened: see `event_loop/on_demand.rs`. Those that cannot be dialled get a relayed link.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,20 +20,24 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use shoal_control::core::AccessError;
+use shoal_control::dialer::Relays;
+use shoal_control::links::LinkSample;
 use shoal_control::view::{PathSample, ProbeOutcome};
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::token::{Role, RoleGrant};
-use shoal_protocol::{Level, NodeId, TaskId, WallTime};
+use shoal_protocol::{NodeId, TaskId, WallTime};
 use tokio::sync::{mpsc, oneshot};
 use zeroize::Zeroizing;
 
 use shoal_identity::{Membership, NodeKey};
 
 mod activity;
+mod backpressure;
 mod behaviour;
+mod bypass;
+mod circuits;
 mod event_loop;
 mod framing;
 mod handshake;
@@ -41,13 +45,16 @@ mod handshake_limits;
 mod join;
 mod join_messages;
 mod link;
+mod mtu;
 mod multiaddr;
 mod protocols;
 mod rate_limiter;
 mod secret;
+mod send;
 mod socket;
 mod state;
 mod stream;
+mod swarm;
 pub(crate) mod wire;
 
 pub use self::join_messages::{JOIN_PEERS_MAX, JoinRefusal, JoinReply, JoinRequest, Renewed};
@@ -117,7 +124,7 @@ pub enum TransportEvent {
     Incompatible { node: NodeId },
     /// A linked node sent a message.
     Message { from: NodeId, message: PeerMessage },
-    /// A linked node sent data on any stream, or part of a message. Reported a few times a second at most.
+    /// A linked node sent data on any stream, or part of a message; or a member has probed this node.
     DataReceived { from: NodeId },
     /// A new connection with an admitted node has measured the path to it. May come before the node's `Up`.
     PathMeasured { node: NodeId, sample: PathSample },
@@ -229,6 +236,8 @@ pub struct PeerInfo {
     pub address: SocketAddr,
     /// Address at the other end of the connection. If that node dialled, the port is one that its system chose.
     pub remote: SocketAddr,
+    /// The node through which the link leads, and whose address `remote` then is; `None` if the link is direct.
+    pub relay: Option<NodeId>,
     /// Round-trip time of the last ping; `None` before the first reply.
     pub round_trip: Option<Duration>,
 }
@@ -262,30 +271,6 @@ impl TransportHandle {
         self.shared.advertise
     }
 
-    /// Queues a message for a linked node. Returns false and drops the message if there is no link, if the queue is
-    /// full, or if the node runs a version that does not know such a message. Never waits.
-    pub fn send(&self, to: NodeId, message: &PeerMessage, priority: Priority) -> bool {
-        self.shared.link(to).is_some_and(|link| send_on(&link, message, priority))
-    }
-
-    /// Like [`TransportHandle::send`], but drops the message if the peer has restarted since `incarnation`. Otherwise a
-    /// lagging caller could deliver a reply to a new process that has lost the unsaved state behind the request.
-    pub fn send_to_incarnation(&self, to: NodeId, incarnation: u64, message: &PeerMessage, priority: Priority) -> bool {
-        let link = self.shared.link(to).filter(|link| link.peer.incarnation == incarnation);
-        link.is_some_and(|link| send_on(&link, message, priority))
-    }
-
-    /// Queues a message for several nodes, like [`TransportHandle::send`]. It is encoded once for each level.
-    pub fn send_all(&self, to: &[NodeId], message: &PeerMessage) {
-        let mut frames = BTreeMap::new();
-        let needed = message.level();
-        for link in to.iter().filter_map(|node| self.shared.link(*node)).filter(|link| link.level >= needed) {
-            if let Some(frame) = frames.entry(link.level).or_insert_with(|| encode(message, link.level)) {
-                link.send(frame.clone(), Priority::High);
-            }
-        }
-    }
-
     /// Returns a node if it is linked.
     pub fn peer(&self, node: NodeId) -> Option<PeerInfo> {
         self.shared.link(node).map(|link| state::peer_info(&link))
@@ -310,9 +295,14 @@ impl TransportHandle {
         }
     }
 
-    /// Returns the linked node that advertises an address.
-    pub fn node_at(&self, address: SocketAddr) -> Option<NodeId> {
-        self.peers().into_iter().find(|peer| peer.address == address).map(|peer| peer.node)
+    /// Returns the present state of all links.
+    pub fn sample_links(&self) -> BTreeMap<NodeId, LinkSample> {
+        self.shared.links().iter().map(|link| (link.node(), self.shared.sample(link))).collect()
+    }
+
+    /// Replaces the nodes through which members are dialled if a direct attempt fails.
+    pub fn set_relays(&self, relays: Relays) {
+        self.shared.change(|changes| changes.relays = Some(relays));
     }
 
     /// Replaces the members to keep links with. Those without a link are dialled until there is one. Links to other
@@ -458,27 +448,6 @@ async fn request_decision<T>(
         decision.await.ok()
     };
     tokio::time::timeout(limit, decide).await.ok()?
-}
-
-fn send_on(link: &link::Link, message: &PeerMessage, priority: Priority) -> bool {
-    // The highest level that a message can have is that of this version.
-    if link.level < Level::CURRENT && message.level() > link.level {
-        let node = link.peer.certificate.node;
-        tracing::debug!(%node, level = %link.level, "dropped a message that the peer's version cannot read");
-        return false;
-    }
-    encode(message, link.level).is_some_and(|frame| link.send(frame, priority))
-}
-
-/// Encodes a message. One that is too large for a frame is a bug of this node: it is logged and not sent.
-fn encode(message: &PeerMessage, level: Level) -> Option<Bytes> {
-    match message.encode(level) {
-        Ok(frame) => Some(frame.into()),
-        Err(error) => {
-            tracing::error!(%error, "failed to encode a message for other nodes");
-            None
-        }
-    }
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ pub(crate) mod built_images;
 mod host_paths;
 mod http_routes;
 mod layers;
+mod links;
 pub(crate) mod network_check;
 pub(crate) mod page;
 mod recovery;
@@ -32,6 +33,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/routes/ca", get(http_routes::private_root))
         .route("/shoal/routes/renew", post(http_routes::renew))
         .route("/shoal/status", get(status::status))
+        .route("/shoal/links", get(links::list))
         .route("/shoal/networks/check", get(network_check::check))
         .route("/shoal/stats", get(stats::list))
         .route("/shoal/layers/{digest}", get(layers::layer))

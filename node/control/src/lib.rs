@@ -20,6 +20,7 @@ pub mod flows;
 pub mod http;
 pub mod images;
 pub mod lease;
+pub mod links;
 pub mod load_balancer;
 pub mod orchestrator;
 pub mod overlay;

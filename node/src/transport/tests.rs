@@ -5,14 +5,15 @@ mod hostile;
 mod join;
 mod levels;
 mod links;
+mod relays;
 mod stalls;
 mod stream_resets;
 mod throughput;
 
 use shoal_identity::{ClusterSecrets, ManagerKey, Root, create_cluster};
-use shoal_protocol::codec;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
 use shoal_protocol::token::JoinToken;
+use shoal_protocol::{Level, codec};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 

@@ -18,19 +18,23 @@ pub(super) enum State {
     Handshaking,
     /// The connection serves a probe or its handshake was refused, so it will be closed.
     Closing,
-    /// A node uses the connection to join.
+    /// A node uses the connection to join, or this one to probe the path MTU.
     Joining,
     /// Both nodes have admitted each other. The control stream follows.
     Admitted(Peer),
     /// The connection carries the link.
     Linked(Arc<Link>),
+    /// The connection carries the bypass of a link.
+    Bypass,
 }
 
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) peer: PeerId,
     pub(super) public_key: [u8; 32],
+    /// Address at the other end; the relay's if there is one.
     pub(super) remote: SocketAddr,
+    pub(super) relay: Option<NodeId>,
     pub(super) dialled: bool,
     pub(super) state: State,
     pub(super) deadline: Option<Instant>,
@@ -47,7 +51,7 @@ impl Connection {
             State::New | State::Handshaking | State::Closing | State::Joining => {
                 !self.dialled && self.deadline.is_some()
             }
-            State::Admitted(_) | State::Linked(_) => false,
+            State::Admitted(_) | State::Linked(_) | State::Bypass => false,
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::transport::SecretError;
-use crate::transport::event_loop::{self, Behaviour};
 use crate::transport::protocols::{self, CONTROL, HELLO, JOIN};
+use crate::transport::swarm::Behaviour;
 use crate::transport::wire::{self, Hello, HelloReply, Introduction, JoinResponse, JoinStep, Purpose};
 use futures::StreamExt;
 use libp2p::StreamProtocol;
@@ -26,7 +26,7 @@ pub(super) struct Intruder {
 
 impl Intruder {
     pub(super) async fn connect(key: &NodeKey, to: SocketAddr) -> Self {
-        let mut swarm = event_loop::build_swarm(key, socket::Sockets::default()).unwrap();
+        let mut swarm = swarm::build_swarm(key, Default::default(), Default::default()).unwrap();
         let address = format!("/ip4/{}/tcp/{}", to.ip(), to.port()).parse().unwrap();
         swarm.dial(DialOpts::unknown_peer_id().address(address).allocate_new_port().build()).unwrap();
         let connected = async {
@@ -345,4 +345,21 @@ async fn unadmitted_connections_do_not_keep_others_out() {
         })
         .await;
     assert!(matches!(reply, Ok(HelloReply::Refused(..))), "{reply:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_linked_process_gets_a_bypass() {
+    let cluster = TestCluster::new();
+    let mut a = cluster.node(Role::Manager).await;
+    let mut b = cluster.node(Role::Manager).await;
+    link(&mut a, &mut b).await;
+    let incarnations = (a.handle.shared.incarnation, b.handle.shared.incarnation);
+    for (key, incarnations) in [(NodeKey::generate(), incarnations), (a.key.clone(), (0, incarnations.1))] {
+        let ask = async |mut stream: PeerStream| {
+            wire::write(&mut stream, &incarnations).await?;
+            stream.read_u8().await
+        };
+        assert!(Intruder::connect(&key, b.address()).await.on_stream(protocols::LEASES, ask).await.is_err());
+        assert!(!b.handle.shared.link(a.id).unwrap().bypass.is_open());
+    }
 }

@@ -8,22 +8,28 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::hash::{DefaultHasher, Hasher};
 use std::io::{self, Read, Write};
+use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use rustix::fs::{
-    AtFlags, CWD, Dir, FileType, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, Stat, fdatasync, fgetxattr, flistxattr,
-    fstat, fstatfs, major, minor, openat, openat2, readlinkat, statat,
+    AtFlags, CWD, Dir, FileType, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, Stat, fgetxattr, flistxattr, fstat,
+    fstatfs, major, minor, openat, openat2, readlinkat, statat,
 };
 use rustix::io::Errno;
 use tar::{EntryType, Header};
 
+use self::frozen::Freeze;
+pub use self::frozen::{FrozenChanges, find_changed, has_reflinks, scratch_file};
+pub use self::snapshot::Snapshot;
 use self::writer::TarWriter;
 
+mod frozen;
+mod patch;
+mod snapshot;
 mod writer;
 
 /// Type of an entry for a directory whose content is the names in it, separated by zero bytes. The receiver removes all
@@ -34,8 +40,11 @@ pub const LISTING: u8 = b'D';
 /// new, and blocks as [`read_patch_block`] reads them. Numbers are little-endian.
 pub const PATCH: u8 = b'P';
 
-/// Size in bytes of the blocks by which files are compared.
-const BLOCK_BYTES: usize = 128 * 1024;
+/// Size in bytes of the blocks by which files are compared: one or two pages of a database.
+const BLOCK_BYTES: usize = 16 * 1024;
+
+/// Upper bound on a block that is received. Versions before 0.3 send blocks of this size.
+const BLOCK_BYTES_MAX: usize = 128 * 1024;
 
 /// Upper bound on one [`PATCH`] in bytes, not counting its last block.
 const PATCH_BYTES: usize = 4 << 20;
@@ -44,9 +53,9 @@ const PATCH_BYTES: usize = 4 << 20;
 /// for long, and a large file may have few changes.
 const KEEPALIVE_BYTES: u64 = 64 << 20;
 
-/// Time during which a changed file may change again without a later change time: kernels count in steps of up to
-/// 10 ms.
-const CTIME_GRANULARITY: Duration = Duration::from_millis(50);
+/// Time during which a changed file may change again without a later change time: some file systems count whole
+/// seconds, and an asynchronous write ends after it has set the time.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// A file in which a container differs from its image.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,18 +73,14 @@ pub enum ChangeKind {
     Deleted = 2,
 }
 
-/// The state of a volume's files at the receiver, from which the next changes are computed.
-#[derive(Default)]
-pub struct Snapshot(HashMap<Vec<u8>, FileVersion>);
-
-/// A file as it was last sent.
-#[derive(Clone)]
-struct FileVersion {
-    inode: u64,
-    /// Change time in seconds and nanoseconds; `None` if it was too recent to reveal later changes.
-    changed: Option<(i64, u64)>,
-    /// Hashes of its blocks.
-    blocks: std::sync::Arc<[u64]>,
+/// An open file that may differ from the receiver's.
+struct ChangedFile {
+    file: File,
+    path: Vec<u8>,
+    status: Stat,
+    extensions: Vec<(String, Vec<u8>)>,
+    /// True if any later change will show in its change time.
+    is_settled: bool,
 }
 
 /// Writes all files of a volume as an archive that any tar program can read.
@@ -133,7 +138,7 @@ pub fn read_patch_block(from: &mut impl Read) -> io::Result<Option<(u64, Vec<u8>
     let (offset, length) = head.split_at(8);
     let offset = offset.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte));
     let length = length.iter().rev().fold(0, |number, byte| number << 8 | usize::from(*byte));
-    if length > BLOCK_BYTES {
+    if length > BLOCK_BYTES_MAX {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "a block of a file patch is too long"));
     }
     let mut bytes = vec![0; length];
@@ -149,14 +154,23 @@ struct Packer<'a, W: Write> {
     snapshot: Snapshot,
     /// The first name of each file that has several, by device and inode.
     links: HashMap<(u64, u64), Vec<u8>>,
+    /// Set while the volume's writers are frozen.
+    freeze: Option<Freeze<'a>>,
 }
 
 impl<'a, W: Write> Packer<'a, W> {
     fn new(root: OwnedFd, base: Option<&'a Snapshot>, out: TarWriter<W>) -> Self {
-        Self { root, out, base, snapshot: Snapshot::default(), links: HashMap::new() }
+        let snapshot = base.map_or_else(Snapshot::default, Snapshot::successor);
+        Self { root, out, base, snapshot, links: HashMap::new(), freeze: None }
     }
 
     fn run(mut self) -> io::Result<Snapshot> {
+        self.walk()?;
+        self.out.finish()?;
+        Ok(self.snapshot)
+    }
+
+    fn walk(&mut self) -> io::Result<()> {
         let mut remaining = vec![Vec::new()];
         while let Some(path) = remaining.pop() {
             match self.directory(&path, &mut remaining) {
@@ -165,11 +179,11 @@ impl<'a, W: Write> Packer<'a, W> {
                 other => other?,
             }
         }
-        self.out.finish()?;
-        Ok(self.snapshot)
+        Ok(())
     }
 
     fn directory(&mut self, path: &[u8], remaining: &mut Vec<Vec<u8>>) -> io::Result<()> {
+        self.check_deadline()?;
         let directory = open_beneath(&self.root, path)?;
         let mut names = Vec::new();
         // Entries of procfs and sysfs are not real files, and reading some has side effects.
@@ -231,6 +245,7 @@ impl<'a, W: Write> Packer<'a, W> {
                 remaining.push(path);
                 return Ok(());
             }
+            FileType::RegularFile if status.st_nlink == 1 && self.keep_unchanged(&status, &path) => return Ok(()),
             FileType::RegularFile => return self.file(directory, name, path),
             FileType::Symlink => {
                 let target = readlinkat(directory, name, Vec::new())?;
@@ -251,100 +266,52 @@ impl<'a, W: Write> Packer<'a, W> {
     fn file(&mut self, directory: &OwnedFd, name: &[u8], path: Vec<u8>) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = openat(directory, name, flags, Mode::empty())?;
-        if self.base.is_some() {
-            // A program that writes through a memory mapping changes the file's time only at its first write after a
-            // flush. So flush the file now.
-            fdatasync(&file)?;
-        }
         let status = fstat(&file)?;
         if FileType::from_raw_mode(status.st_mode) != FileType::RegularFile {
             return Ok(()); // replaced since it was listed
         }
-        let has_links = status.st_nlink > 1;
-        if has_links {
+        if status.st_nlink > 1 {
             if let Some(first) = self.links.get(&(status.st_dev, status.st_ino)) {
                 return self.out.link(header(&status, EntryType::Link, 0), &path, first);
             }
             self.links.insert((status.st_dev, status.st_ino), path.clone());
         }
-        let Some(base) = self.base else {
+        if self.base.is_none() {
             self.attributes(&status, Some(&file))?;
             let size = status.st_size.cast_unsigned();
             let content = FixedSizeReader { file: File::from(file), offset: 0, size };
             return self.out.file(header(&status, EntryType::Regular, size), &path, content);
-        };
-        // A file with several names is sent whole: it may have changed by another name, or this name may belong to
-        // another file now.
-        let base = base.0.get(&path).filter(|_| !has_links);
-        let changed = Some((status.st_ctime, status.st_ctime_nsec));
-        let version = match base {
-            Some(version) if version.inode == status.st_ino && version.changed == changed => version.clone(),
-            _ => FileVersion {
-                inode: status.st_ino,
-                changed: changed.filter(|_| is_settled(&status)),
-                blocks: self.patch(&status, file, &path, base)?.into(),
-            },
-        };
-        self.snapshot.0.insert(path, version);
-        Ok(())
-    }
-
-    /// Sends the blocks of a file that differ from the receiver's. Blocks that the receiver lacks are zero there.
-    /// Returns the hashes of all blocks.
-    fn patch(&mut self, status: &Stat, file: OwnedFd, path: &[u8], base: Option<&FileVersion>) -> io::Result<Vec<u64>> {
-        let size = status.st_size.cast_unsigned();
-        let head = |is_new: bool| [&size.to_le_bytes()[..], &[u8::from(is_new)]].concat();
-        let mut reader = FixedSizeReader { file: File::from(file), offset: 0, size };
-        let mut patch = head(base.is_none());
-        let mut hashes = Vec::new();
-        let mut block = vec![0; BLOCK_BYTES];
-        let mut reported = 0;
-        loop {
-            let offset = reader.offset;
-            let length = reader.read(&mut block)?;
-            if length == 0 {
-                break;
-            }
-            let block = &block[..length];
-            let known = base.and_then(|version| version.blocks.get(hashes.len()).copied());
-            let hash = hash(block);
-            hashes.push(hash);
-            if !known.map_or_else(|| block.iter().all(|byte| *byte == 0), |known| known == hash) {
-                let length = u32::try_from(length).map_err(io::Error::other)?;
-                patch.extend([&offset.to_le_bytes()[..], &length.to_le_bytes(), block].concat());
-            }
-            if patch.len() > PATCH_BYTES || reader.offset - reported >= KEEPALIVE_BYTES {
-                self.send_patch(status, &reader.file, path, &patch)?;
-                self.out.flush()?;
-                (patch, reported) = (head(false), reader.offset);
-            }
         }
-        self.send_patch(status, &reader.file, path, &patch)?;
-        Ok(hashes)
+        // A snapshot has only the first name of a file. So the receiver replaces the others, and never patches them.
+        if self.keep_unchanged(&status, &path) { Ok(()) } else { self.changed_file(status, file.into(), path) }
     }
 
-    fn send_patch(&mut self, status: &Stat, file: &File, path: &[u8], patch: &[u8]) -> io::Result<()> {
-        self.attributes(status, Some(file))?;
-        self.out.file(header(status, EntryType::new(PATCH), patch.len() as u64), path, patch)
-    }
-
-    /// Writes PAX records: fractions of a second, and extended attributes, which include access control lists.
     fn attributes(&mut self, status: &Stat, file: Option<&impl AsFd>) -> io::Result<()> {
-        let time = format!("{}.{:09}", status.st_mtime, status.st_mtime_nsec);
-        let mut extensions = vec![("mtime".to_owned(), time.into_bytes())];
-        if let Some(file) = file {
-            for name in xattr_names(file)? {
-                let mut value = vec![0; XATTR_BYTES_MAX];
-                match fgetxattr(file, name.as_str(), &mut value[..]) {
-                    Ok(length) => value.truncate(length),
-                    Err(Errno::NODATA) => continue, // removed since it was listed
-                    Err(error) => return Err(error.into()),
-                }
-                extensions.push((format!("SCHILY.xattr.{name}"), value));
-            }
-        }
-        self.out.extensions(&extensions)
+        self.out.extensions(&extensions(status, file)?)
     }
+
+    fn check_deadline(&self) -> io::Result<()> {
+        let is_late = self.freeze.as_ref().is_some_and(|freeze| freeze.deadline <= Instant::now());
+        if is_late { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
+    }
+}
+
+/// Returns PAX records: fractions of a second, and extended attributes, which include access control lists.
+fn extensions(status: &Stat, file: Option<&impl AsFd>) -> io::Result<Vec<(String, Vec<u8>)>> {
+    let time = format!("{}.{:09}", status.st_mtime, status.st_mtime_nsec);
+    let mut extensions = vec![("mtime".to_owned(), time.into_bytes())];
+    if let Some(file) = file {
+        for name in xattr_names(file)? {
+            let mut value = vec![0; XATTR_BYTES_MAX];
+            match fgetxattr(file, name.as_str(), &mut value[..]) {
+                Ok(length) => value.truncate(length),
+                Err(Errno::NODATA) => continue, // removed since it was listed
+                Err(error) => return Err(error.into()),
+            }
+            extensions.push((format!("SCHILY.xattr.{name}"), value));
+        }
+    }
+    Ok(extensions)
 }
 
 /// Upper bound in bytes on one extended attribute, and on the names of all that a file has. Source: Linux,
@@ -375,17 +342,9 @@ fn header(status: &Stat, kind: EntryType, size: u64) -> Header {
     header
 }
 
-fn hash(block: &[u8]) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    hasher.write(block);
-    hasher.finish()
-}
-
-/// Returns true if any later change of a file will change its change time.
-fn is_settled(status: &Stat) -> bool {
-    let changed =
-        Duration::new(u64::try_from(status.st_ctime).unwrap_or(0), u32::try_from(status.st_ctime_nsec).unwrap_or(0));
-    UNIX_EPOCH.elapsed().is_ok_and(|now| changed + CTIME_GRANULARITY < now)
+/// Returns the change time of a file, since 1970.
+fn change_time(status: &Stat) -> Duration {
+    Duration::new(u64::try_from(status.st_ctime).unwrap_or(0), u32::try_from(status.st_ctime_nsec).unwrap_or(0))
 }
 
 /// Returns true if an error means that a name no longer exists, or names something else now.
@@ -404,24 +363,26 @@ struct FixedSizeReader {
 impl Read for FixedSizeReader {
     /// Fills the buffer unless the end is reached.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let remaining = usize::try_from(self.size - self.offset).unwrap_or(usize::MAX);
-        let wanted = buffer.len().min(remaining);
-        let mut filled = 0;
-        while filled < wanted {
-            match self.file.read_at(&mut buffer[filled..wanted], self.offset + filled as u64) {
-                Ok(0) => buffer[filled..wanted].fill(0),
-                Ok(count) => {
-                    filled += count;
-                    continue;
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(error) => return Err(error),
-            }
-            filled = wanted;
-        }
-        self.offset += wanted as u64;
-        Ok(wanted)
+        let count = read_padded(&self.file, self.offset..self.size, buffer)?.len();
+        self.offset += count as u64;
+        Ok(count)
     }
+}
+
+/// Reads as much of a part of a file as fits into `buffer`. If the file has shrunk, zeros fill the rest.
+fn read_padded<'a>(file: &File, part: Range<u64>, buffer: &'a mut [u8]) -> io::Result<&'a [u8]> {
+    let wanted = buffer.len().min(usize::try_from(part.end - part.start).unwrap_or(usize::MAX));
+    let mut filled = 0;
+    while filled < wanted {
+        match file.read_at(&mut buffer[filled..wanted], part.start + filled as u64) {
+            Ok(0) => break,
+            Ok(count) => filled += count,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    buffer[filled..wanted].fill(0);
+    Ok(&buffer[..wanted])
 }
 
 #[cfg(test)]

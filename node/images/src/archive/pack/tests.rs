@@ -5,6 +5,7 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::PathBuf;
+use std::time::UNIX_EPOCH;
 
 use rustix::fs::{XattrFlags, setxattr};
 
@@ -46,8 +47,8 @@ impl Pair {
     fn settle(&self) {
         let newest = fs::metadata(self.from("")).unwrap();
         let newest = Duration::new(newest.ctime().cast_unsigned(), 0) + Duration::from_secs(1);
-        while UNIX_EPOCH.elapsed().unwrap() < newest + CTIME_GRANULARITY {
-            std::thread::yield_now();
+        while UNIX_EPOCH.elapsed().unwrap() < newest + SETTLE_TIME {
+            std::thread::park_timeout(SETTLE_TIME / 10);
         }
     }
 }
@@ -64,7 +65,7 @@ fn describe(directory: &Path) -> BTreeMap<PathBuf, String> {
                 String::new()
             }
             kind if kind.is_symlink() => fs::read_link(&path).unwrap().display().to_string(),
-            kind if kind.is_file() => format!("{:x}", hash(&fs::read(&path).unwrap())),
+            kind if kind.is_file() => format!("{:x}", xxhash_rust::xxh3::xxh3_128(&fs::read(&path).unwrap())),
             _ => status.rdev().to_string(),
         };
         let links = if status.is_dir() { 0 } else { status.nlink() };
@@ -151,6 +152,42 @@ fn only_what_changed_is_sent_again() {
     fs::write(pair.from("other name"), "a file of its own").unwrap();
     fs::write(pair.from("still"), "short").unwrap();
     pair.send();
+}
+
+#[test]
+fn a_receiver_can_tell_what_it_has() {
+    let mut pair = Pair::new();
+    fs::write(pair.from("big"), vec![1; 9 << 20]).unwrap();
+    fs::hard_link(pair.from("big"), pair.from("link")).unwrap();
+    pair.send();
+    let mut encoded = Vec::new();
+    pack_changes(&pair.to(""), &Snapshot::default(), io::sink()).unwrap().encode(&mut encoded).unwrap();
+    assert!(Snapshot::decode(&encoded[..encoded.len() - 1]).is_err(), "truncated");
+    assert!(Snapshot::decode(io::repeat(0xff)).is_err(), "endless");
+    let base = Snapshot::decode(&*encoded).unwrap();
+    File::options().write(true).open(pair.from("link")).unwrap().write_at(b"!", (8 << 20) + 5).unwrap();
+
+    let late = FrozenChanges::capture(&pair.from(""), &base, Instant::now(), None, io::sink());
+    assert_eq!(late.err().map(|error| error.kind()), Some(io::ErrorKind::TimedOut));
+    let mut archive = Vec::new();
+    let deadline = Instant::now() + Duration::from_secs(600);
+    FrozenChanges::capture(&pair.from(""), &base, deadline, None, &mut archive).unwrap().finish().unwrap();
+    assert!(archive.len() < 2 * BLOCK_BYTES, "{} bytes for one block", archive.len());
+    unpack_volume(&*archive, &pair.to(""), false).unwrap();
+    assert_eq!(describe(&pair.to("")), describe(&pair.from("")));
+}
+
+#[test]
+fn a_change_during_a_pause_is_found() {
+    let pair = Pair::new();
+    fs::create_dir(pair.from("deep")).unwrap();
+    fs::write(pair.from("deep/file"), "a").unwrap();
+    let since = std::time::SystemTime::now();
+    assert_eq!(find_changed(&pair.from(""), since).unwrap(), None);
+    while fs::metadata(pair.from("deep/file")).unwrap().modified().unwrap() <= since {
+        fs::write(pair.from("deep/file"), "b").unwrap();
+    }
+    assert_eq!(find_changed(&pair.from(""), since).unwrap().as_deref(), Some("./deep/file"));
 }
 
 #[test]

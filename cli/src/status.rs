@@ -1,6 +1,7 @@
 //! The state of the cluster as the daemon reports it. Source: shoal's own API, `GET /shoal/status`.
 
 use serde::Deserialize;
+use shoal_protocol::docker_api::StandbyStatus;
 
 /// The answer to `GET /shoal/status`.
 #[derive(Debug, Default, Deserialize)]
@@ -18,6 +19,7 @@ pub(crate) struct Status {
     pub(crate) agree: bool,
     pub(crate) warnings: Vec<String>,
     pub(crate) notes: Vec<String>,
+    pub(crate) standbys: Vec<StandbyStatus>,
     /// Services that lack tasks; `None` if the daemon does not tell, as version 0.1.
     pub(crate) services: Option<Vec<UnderReplicatedService>>,
 }

@@ -18,6 +18,7 @@ use shoal_control::backoff;
 use shoal_control::core::AccessError;
 use shoal_control::task::{ContainerPlan, DriverCall, DriverReport, PreStop, Running};
 use shoal_protocol::TaskId;
+use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::templates::volume_names;
 use tokio::sync::{AcquireError, Semaphore, mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -313,11 +314,12 @@ impl Shared {
         tracing::debug!(%task, %service, name, image = plan.spec.image, "preparing a task");
         let image = self.ensure_image(plan).await?;
         let volumes = volume_names(&plan.spec.mounts, &plan.context);
-        let _admission = match self.moves.as_ref().filter(|_| !volumes.is_empty()) {
-            Some(moves) => Some(moves.admit(volumes).await?),
+        let mut plan = plan.clone();
+        let _admission = match self.moves.as_ref().filter(|_| plan.spec.mounts.iter().any(Mount::is_named_volume)) {
+            Some(moves) => Some(moves.admit_task(*service, volumes, &mut plan.spec.mounts).await?),
             None => None,
         };
-        let mut plan = self.files.provide(plan).await?;
+        let mut plan = self.files.provide(&plan).await?;
         plan.spec.image = image;
         let _permit = self.prepares.acquire().await.map_err(closed_error)?;
         Ok(with_timeout(self.timeouts.prepare, "prepare", self.driver.prepare(&plan)).await?)

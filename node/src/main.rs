@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use clap::CommandFactory;
 use shoal_api::server::listen::Tls;
 use shoal_containers::embedded::shutdown::stop_all;
+use shoal_containers::moves::standby::freezer;
 use shoal_node::config::file::{LoadError, Loaded, load};
 use shoal_node::config::{Config, LogFormat, ShowConfig};
 use shoal_node::{log_targets, main_thread};
@@ -29,6 +30,7 @@ fn main() -> ExitCode {
         Some(shoal_containers::embedded::supervisor::exec::SUBCOMMAND) => {
             return shoal_containers::embedded::supervisor::exec::main(arguments);
         }
+        Some(freezer::SUBCOMMAND) => return freezer::main(arguments),
         Some("man") => return write_man(arguments.next()),
         Some(_) | None => {}
     }

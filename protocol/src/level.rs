@@ -51,6 +51,9 @@ impl Level {
     /// ([`crate::spec::volume_sharing`]).
     pub const DATA_RULES: Level = Level(4);
 
+    /// From this level on, volumes can have a standby copy ([`crate::volume`]).
+    pub const STANDBY: Level = Level(4);
+
     /// From this level on, a service is pinned to the image that its tag resolved to
     /// ([`crate::spec::ContainerSpec::resolved_images`]).
     pub const RESOLVED_IMAGES: Level = Level(4);

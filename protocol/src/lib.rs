@@ -34,6 +34,7 @@ pub mod time;
 pub mod token;
 pub mod units;
 pub mod value;
+pub mod volume;
 pub mod words;
 pub mod write;
 

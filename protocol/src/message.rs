@@ -213,6 +213,7 @@ impl PeerMessage {
             Self::Tombstones { asked: keys } | Self::TombstonesHeld { held: keys } => {
                 highest(keys.iter().map(|(key, _)| key))
             }
+            Self::Write { write: Write::UpdateVolumes { .. }, .. } => Level::STANDBY,
             Self::Write { write: Write::RaiseLevel { .. }, .. } | Self::Silent { .. } => Level(3),
             Self::Follow { .. } | Self::Absent { .. } | Self::Inherited { .. } => Level::STAR,
             Self::Write { .. }

@@ -32,6 +32,7 @@ mod placement;
 mod port_labels;
 mod ports;
 mod requirements;
+pub mod standby;
 pub mod templates;
 mod update;
 pub mod validate;

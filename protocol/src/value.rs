@@ -19,6 +19,7 @@ use crate::subnet::Subnet;
 use crate::task::TaskState;
 use crate::time::WallTime;
 use crate::token::RoleGrant;
+use crate::volume::{VOLUME_TAG, VolumeRecord, VolumeReports};
 use crate::write::outcome::Written;
 
 mod cluster;
@@ -68,6 +69,8 @@ pub enum Value {
     Level(Level),
     /// JSON of a [`crate::spec::TaskTemplate`], for [`Key::template`].
     Template(String),
+    /// A volume with a standby, for [`Key::volume`].
+    Volume(VolumeRecord),
 }
 
 /// The reasons why a record's body cannot be used. The record itself is kept as it is.
@@ -120,6 +123,7 @@ impl Value {
             Key::Demand(_) => Self::Demand(codec::decode_lenient(body)?),
             Key::Other { .. } if *key == Key::LEVEL => Self::Level(codec::decode(body)?),
             Key::Other { .. } if key.template_of().is_some() => Self::Template(codec::decode(body)?),
+            Key::Other { tag: VOLUME_TAG, .. } => Self::Volume(codec::decode(body)?),
             Key::Other { tag, .. } => return Err(ValueError::Kind(*tag)),
         };
         value.check(key)?;
@@ -166,6 +170,7 @@ impl Value {
                 | (Self::Shares(_), Key::Shares(_))
                 | (Self::Demand(_), Key::Demand(_))
                 | (Self::Level(_), &Key::LEVEL)
+                | (Self::Volume(_), Key::Other { tag: VOLUME_TAG, .. })
         ) || matches!(self, Self::Template(_)) && key.template_of().is_some()
     }
 
@@ -189,6 +194,7 @@ impl Value {
             Self::Demand(value) => codec::encode(value),
             Self::Level(value) => codec::encode(value),
             Self::Template(value) => codec::encode(value),
+            Self::Volume(value) => codec::encode(value),
         }
     }
 }
@@ -424,6 +430,8 @@ pub struct NodeStatus {
     pub quorum_since: WallTime,
     /// The newer lineages that were started without this quorum, at most [`STRAYS_MAX`].
     pub strays: BTreeSet<u64>,
+    /// What the node has of the volumes with a standby. Empty below [`Level::STANDBY`], which has no such volumes.
+    pub standby: VolumeReports,
 }
 
 /// Upper bound on the lineages that a node reports as stray. The oldest are left out, since the cluster soon starts a
@@ -448,7 +456,8 @@ impl NodeStatus {
 
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     fn trailing_zero_fields(&self) -> usize {
-        let unset = [self.strays.is_empty(), self.quorum_since == WallTime(0), self.ranges.is_empty()];
+        let unset =
+            [self.standby.is_empty(), self.strays.is_empty(), self.quorum_since == WallTime(0), self.ranges.is_empty()];
         unset.into_iter().take_while(|is_unset| *is_unset).count()
     }
 }

@@ -9,6 +9,7 @@ use crate::object::{FileSpec, Kind, Sealed};
 use crate::spec::{Availability, NodeSpec, ServiceSpec, SpecError};
 use crate::token::Role;
 use crate::value::ClusterObject;
+use crate::volume::VolumeChange;
 
 pub(crate) mod outcome;
 
@@ -141,6 +142,11 @@ pub enum Write {
         /// The new level of the cluster.
         to: Level,
     },
+    /// Changes the records of volumes with a standby, all or none.
+    UpdateVolumes {
+        /// The changes, each with the record that it replaces.
+        changes: Vec<VolumeChange>,
+    },
 }
 
 /// The change of a service's registry credentials in an update. Source: Docker Engine API v1.50, `registryAuthFrom`.
@@ -179,6 +185,7 @@ impl Write {
             | Self::RemoveNode { .. }
             | Self::ResealSecret { .. }
             | Self::RemoveObject { .. }
+            | Self::UpdateVolumes { .. }
             | Self::RaiseLevel { .. } => Ok(()),
         };
         checked.map_err(|error| WriteError::Invalid(error.to_string()))
@@ -212,6 +219,7 @@ impl Write {
             | Self::DrainForShutdown { .. }
             | Self::RemoveNode { .. }
             | Self::RemoveObject { .. }
+            | Self::UpdateVolumes { .. }
             | Self::RaiseLevel { .. } => 0,
         }
     }

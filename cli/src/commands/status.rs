@@ -119,6 +119,7 @@ fn render(status: &Status) -> String {
         let rows: Vec<[String; 3]> = lacking.into_iter().map(row).collect();
         text.push_str(&format!("\n{}\n", table::render(["SERVICE", "RUNNING", "REASON"], &rows)));
     }
+    text.push_str(&super::volume::standby_table(&status.standbys));
     for warning in &status.warnings {
         text.push_str(&format!("WARNING: {warning}\n"));
     }

@@ -5,12 +5,14 @@ mod create;
 mod inspect;
 mod ls;
 mod mv;
+mod promote;
 mod prune;
 mod rm;
 
 use clap::Subcommand;
-use shoal_protocol::docker_api::{NodeVolume, NodeVolumes};
+use shoal_protocol::docker_api::{NodeVolume, NodeVolumes, StandbyStatus};
 use shoal_protocol::natural_sort::sort_by_name;
+use shoal_protocol::units::human_size;
 
 use crate::client::{Client, escape};
 use crate::error::CliError;
@@ -31,6 +33,8 @@ pub(crate) enum VolumeCommand {
     Ls(ls::LsArgs),
     /// Move a volume and the tasks that use it to another node
     Move(mv::MoveArgs),
+    /// Go on with the standby copy of a volume whose node is lost
+    Promote(promote::PromoteArgs),
     /// Remove unused volumes on all nodes, named ones as well
     Prune(prune::PruneArgs),
     /// Create a volume from a tar archive on STDIN
@@ -49,11 +53,26 @@ impl VolumeCommand {
             Self::Inspect(args) => inspect::run(client, args).await,
             Self::Ls(args) => ls::run(client, args).await,
             Self::Move(args) => mv::run(client, args).await,
+            Self::Promote(args) => promote::run(client, args).await,
             Self::Prune(args) => prune::run(client, args).await,
             Self::Restore(args) => archive::restore(client, args).await,
             Self::Rm(args) => rm::run(client, args).await,
         }
     }
+}
+
+/// Returns the table of standby copies for `shoal status`; empty if there are none.
+pub(super) fn standby_table(copies: &[StandbyStatus]) -> String {
+    let row = |copy: &StandbyStatus| {
+        let last = match (copy.error.as_str(), copy.age_seconds) {
+            ("", Some(_)) => format!("paused {} ms, sent {}", copy.pause_ms, human_size(copy.sent_bytes)),
+            (error, _) => error.to_owned(),
+        };
+        [copy.volume.clone(), copy.primary.clone(), copy.node.clone(), copy.age(), last]
+    };
+    let rows: Vec<[String; 5]> = copies.iter().map(row).collect();
+    let headings = ["VOLUME", "NODE", "STANDBY", "COPY AGE", "LAST ROUND"];
+    if rows.is_empty() { String::new() } else { format!("\n{}\n", crate::table::render(headings, &rows)) }
 }
 
 /// Lists the volumes of all nodes, ordered by host name. With `sizes`, the files are counted. Prints a warning for each

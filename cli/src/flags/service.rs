@@ -9,7 +9,8 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_protocol::json;
-use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, RESCHEDULE, TIMEOUT_LABEL, WAIT};
+use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, PROMOTE, RESCHEDULE, TIMEOUT_LABEL, WAIT};
+use shoal_protocol::spec::standby::STANDBY;
 use shoal_protocol::spec::{
     ContainerSpec, EndpointMode, FailureAction, ModeKind, PortConfig, PortSettings, PublishedPort,
     RESTART_DELAY_NANOS_DEFAULT, RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig, UpdateOrder,
@@ -68,14 +69,18 @@ pub(crate) struct SpecArgs {
     /// Window used to evaluate the restart policy (ns|us|ms|s|m|h)
     #[arg(long, value_name = "DURATION")]
     restart_window: Option<Nanos>,
-    /// Action when a node fails: reschedule its tasks on other nodes (they run twice if it is only cut off), or wait
-    /// until it returns or is removed (default: wait for tasks with data on the node, reschedule for others)
-    #[arg(long, value_parser = [RESCHEDULE, WAIT], value_name = "POLICY")]
+    /// Action when a node fails: reschedule its tasks on other nodes (they run twice if it is only cut off), wait
+    /// until it returns or is removed, or promote the standby copy, which loses the latest writes
+    /// (default: wait for tasks with data on the node, reschedule for others)
+    #[arg(long, value_parser = [RESCHEDULE, WAIT, PROMOTE], value_name = "POLICY")]
     on_node_loss: Option<String>,
     /// Time to wait for a failed node before rescheduling its tasks (ns|us|ms|s|m|h) (default with reschedule: 0s,
-    /// 30s for tasks with data on the node)
+    /// 30s for tasks with data on the node and with promote)
     #[arg(long, visible_alias = "node-loss-timeout", value_name = "DURATION")]
     patience: Option<Nanos>,
+    /// Keep a consistent copy of the volumes on another node, updated at this interval (s|m|h) (0 for none)
+    #[arg(long, value_name = "DURATION")]
+    standby: Option<Nanos>,
     /// Time to wait before force killing a container (ns|us|ms|s|m|h)
     #[arg(long, value_name = "DURATION")]
     stop_grace_period: Option<Nanos>,
@@ -263,6 +268,11 @@ impl SpecArgs {
             if policy == WAIT {
                 labels.remove(TIMEOUT_LABEL); // the old value has no effect with this policy
             }
+        }
+        match self.standby {
+            Some(Nanos(0)) => drop(labels.remove(STANDBY)),
+            Some(Nanos(interval)) => drop(labels.insert(STANDBY.to_owned(), go_duration(interval))),
+            None => {}
         }
         if let Some(patience) = self.patience {
             labels.insert(TIMEOUT_LABEL.to_owned(), go_duration(patience.0));

@@ -148,6 +148,10 @@ fn header(state: &State, theme: Theme) -> Line<'static> {
         spans.push(Span::raw(format!("  {name} ")));
         spans.push(Span::styled(value, theme.style(tone)));
     }
+    if let Some(oldest) = status.standbys.iter().max_by_key(|copy| copy.age_seconds.unwrap_or(u64::MAX)) {
+        let tone = good(status.standbys.iter().all(|copy| copy.problem.is_empty()));
+        spans.extend([Span::raw("  standby "), Span::styled(oldest.age(), theme.style(tone))]);
+    }
     Line::from(spans)
 }
 

@@ -14,6 +14,7 @@ use shoal_containers::driver::volumes::Volumes;
 use shoal_containers::driver::{DriverError, ImageInfo, LogLine, LogQuery, Processes, RemovedImage};
 use shoal_containers::moves::Moves;
 use shoal_control::overlay::Attachment;
+use shoal_control::standby::promotion::PlannedPromotion;
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
 use shoal_protocol::object::Sealed;
@@ -202,6 +203,9 @@ pub trait ShoalBackend {
 
     /// Returns the service that moves volumes between nodes. Fails with [`ApiError::not_in_cluster`] outside a cluster.
     async fn volume_moves(&self) -> Result<Arc<Moves>, ApiError>;
+
+    /// Chooses the standby copy that would take over from a volume. With `force`, the volume may be available.
+    async fn plan_promotion(&self, volume: String, force: bool) -> Result<PlannedPromotion, ApiError>;
 
     /// Checks how this node's containers reach the tasks of a service, or of all services for `None`, through their
     /// shared networks.

@@ -24,6 +24,7 @@ use crate::system::info;
 use crate::{Api, ApiError};
 
 mod docker_compat;
+mod standby;
 mod tasks;
 
 /// Timeout for the container counts from the engine or the disk. After it, a scrape gets the previous values.
@@ -53,6 +54,7 @@ pub struct Metrics {
     quarantined: Count,
     quorum: Count,
     usage: TaskMetrics,
+    standby: standby::StandbyMetrics,
     docker_compat: DockerMetrics,
 }
 
@@ -96,9 +98,28 @@ impl Metrics {
         registry.register("shoal_quorum", "1 if a majority of the voters answers, else 0", quorum.clone());
         let usage = TaskMetrics::default();
         registry.register_collector(Box::new(usage.clone()));
+        let standby = standby::StandbyMetrics::default();
+        registry.register_collector(Box::new(standby.clone()));
         let docker_compat = DockerMetrics::register(&mut registry);
         let registry = Mutex::new(registry);
-        Self { registry, requests, latency, nodes, tasks, leases_held, quarantined, quorum, usage, docker_compat }
+        Self {
+            registry,
+            requests,
+            latency,
+            nodes,
+            tasks,
+            leases_held,
+            quarantined,
+            quorum,
+            usage,
+            standby,
+            docker_compat,
+        }
+    }
+
+    /// Replaces the standby copies that are shown.
+    pub fn record_standbys(&self, copies: Vec<shoal_protocol::docker_api::StandbyStatus>) {
+        *self.standby.0.lock() = copies;
     }
 
     pub fn count_request(&self, method: &Method, status: StatusCode, took: Duration) {
@@ -126,6 +147,7 @@ impl Metrics {
         }
         let me = status.node.to_string();
         self.leases_held.set(status.leases.iter().filter(|lease| lease.holder == me).count() as u64);
+        self.record_standbys(status.standbys.clone());
         self.quarantined.set(status.quarantined);
         self.quorum.set(u64::from(status.quorum));
     }

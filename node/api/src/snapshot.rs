@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 
 use serde::Serialize;
-use shoal_protocol::docker_api::VirtualIp;
+use shoal_protocol::docker_api::{StandbyStatus, VirtualIp};
 use shoal_protocol::object::network::INGRESS;
 use shoal_protocol::object::{Kind, ObjectHead};
 use shoal_protocol::record::SlotName;
@@ -318,6 +318,9 @@ pub struct StatusReport {
     pub notes: Vec<String>,
     /// Services that lack tasks. These are problems of their users, not of the cluster.
     pub services: Vec<UnderReplicatedService>,
+    /// The volumes with a standby, and the age of their copies.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub standbys: Vec<StandbyStatus>,
     /// Number of records that this node cannot read.
     #[serde(skip)]
     pub quarantined: u64,

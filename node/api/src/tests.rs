@@ -29,6 +29,7 @@ use shoal_containers::moves::Moves;
 use shoal_control::core::catalog::write_rules;
 use shoal_control::overlay::Attachment;
 use shoal_control::renewal::Validity;
+use shoal_control::standby::promotion::PlannedPromotion;
 use shoal_control::store::Store;
 use shoal_identity::{Backup, ManagerKey, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
@@ -519,6 +520,10 @@ impl ShoalBackend for FakeBackend {
     async fn restore(&self, backup: Backup, availability: Availability, force: bool) -> Result<(), ApiError> {
         self.restored.lock().push((backup.records.len(), availability, force));
         Ok(())
+    }
+
+    async fn plan_promotion(&self, _: String, _: bool) -> Result<PlannedPromotion, ApiError> {
+        Err(ApiError::unsupported("promoting volumes"))
     }
 
     async fn volume_moves(&self) -> Result<Arc<Moves>, ApiError> {

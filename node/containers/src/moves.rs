@@ -12,7 +12,7 @@
 //!
 //! This module keeps the records of all moves of a node. [`source`] is the part of the node that has the volume,
 //! [`destination`] that of the node that gets it. A backup copies a volume in the same way, within its node: see
-//! [`backup`].
+//! [`backup`]. [`standby`] keeps copies on a second node up to date.
 //!
 //! The destination asks the source until it has an answer, and tasks wait meanwhile. If one of the two is removed from
 //! the cluster, the other gets the volume.
@@ -31,7 +31,9 @@ pub use shoal_images::archive::TarStream;
 use shoal_images::fs::write_json_durably;
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::MoveProgress;
+use shoal_protocol::spec::mount::COPY_SUFFIX;
 use shoal_protocol::value::VOLUMES_MAX;
+use shoal_protocol::volume::Identity;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -48,6 +50,7 @@ mod cleanup;
 mod copy;
 mod destination;
 mod source;
+pub mod standby;
 
 pub use admission::Admission;
 
@@ -126,6 +129,15 @@ pub trait SourceClient: Send + Sync + 'static {
 
     /// Tells the node that this one does not take the volume and discards its copy.
     async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), MoveError>;
+
+    /// Tells the node what this one has of the volume before the first copy, as an encoded snapshot.
+    async fn set_base(&self, node: NodeId, ticket: &str, snapshot: TarStream) -> Result<(), MoveError>;
+
+    /// Returns the identity of the volume, if it has one.
+    async fn identity(&self, node: NodeId, ticket: &str) -> Result<Option<Identity>, MoveError>;
+
+    /// Asks the node for a round of changes for this one's standby copies: see [`Moves::send_round`].
+    async fn round(&self, node: NodeId, request: TarStream) -> Result<TarStream, MoveError>;
 }
 
 /// The record of a move on the disk of one of its two nodes.
@@ -186,6 +198,7 @@ pub struct Moves {
     clearing: tokio::sync::Mutex<()>,
     /// Cancelled when the node leaves the cluster or its daemon ends.
     shutdown: CancellationToken,
+    standby: standby::Standby,
 }
 
 #[derive(Default)]
@@ -225,6 +238,7 @@ impl Moves {
     ) -> io::Result<Arc<Self>> {
         let directory = data_dir.join(DIRECTORY);
         fs::create_dir_all(&directory)?;
+        standby::freezer::thaw_listed(&directory);
         let mut state = State::default();
         let mut declined = Vec::new();
         for entry in fs::read_dir(&directory)? {
@@ -255,7 +269,8 @@ impl Moves {
         let state = Mutex::new(state);
         let clearing = Default::default();
         let shutdown = CancellationToken::new();
-        let moves = Arc::new(Self { me, directory, volumes, sources, state, changed, clearing, shutdown });
+        let standby = Default::default();
+        let moves = Arc::new(Self { me, directory, volumes, sources, state, changed, clearing, shutdown, standby });
         // Register all jobs before any starts, because volumes that move together look each other up.
         let resumed: Vec<ReceiveJob> =
             unfinished.into_iter().map(|(ticket, record)| moves.resume(ticket, record)).collect();
@@ -423,7 +438,7 @@ impl Volumes for Moves {
         let mut hidden = self.hidden();
         let mut volumes = self.volumes.volumes(sizes).await?;
         hidden.extend(self.hidden());
-        volumes.retain(|volume| !hidden.contains(&volume.name));
+        volumes.retain(|volume| !hidden.contains(&volume.name) && standby::original_of(volume).is_none());
         Ok(volumes)
     }
 
@@ -441,7 +456,10 @@ impl Volumes for Moves {
         if self.hidden().contains(name) {
             return Ok(VolumeRemoval::Missing);
         }
-        let removed = self.volumes.remove_volume(name).await;
+        let removed = match name.strip_suffix(COPY_SUFFIX) {
+            Some(name) => self.invalidate_copy(name).await.map_err(|error| DriverError::Refused(error.to_string())),
+            None => self.volumes.remove_volume(name).await,
+        };
         self.changed.send_replace(());
         removed
     }

@@ -28,6 +28,7 @@ pub mod renewal;
 pub mod routes;
 pub mod scheduler;
 mod stale_state;
+pub mod standby;
 pub mod store;
 pub mod task;
 pub mod token_bucket;

@@ -22,9 +22,12 @@ use shoal_containers::driver::volumes::Volumes;
 use shoal_containers::driver::{Driver, DriverError, ImageInfo, LogQuery, Processes, RemovedImage};
 use shoal_containers::embedded::LazyStorage;
 use shoal_containers::moves::Moves;
+use shoal_control::core::standby::with_facts;
 use shoal_control::core::{Control, Event};
 use shoal_control::findings::Findings;
 use shoal_control::renewal::Validity;
+use shoal_control::standby::promotion::PlannedPromotion;
+use shoal_control::standby::{Facts, health, promotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
 use shoal_protocol::lease::LeaseId;
@@ -237,6 +240,9 @@ impl SnapshotBackend for NodeBackend {
             if let Some(message) = control.overdue_rotation(now.time) {
                 findings.problem("key-rotation", message);
             }
+            let check = |facts: Facts<'_>| health::check(facts, now.wall, &mut findings);
+            let standbys = with_facts(control.store(), control.nodes(), now.time, check);
+            let report = StatusReport { standbys, ..report };
             report.with(findings)
         })
         .await
@@ -312,6 +318,9 @@ impl LocalBackend for NodeBackend {
 
     async fn execute(&self, task: TaskId, program: &Program) -> Result<ExecProcess, DriverError> {
         let driver = self.driver().await.ok_or(DriverError::NoSuchTask(task))?;
+        if let Ok(moves) = self.volume_moves().await {
+            moves.wait_for_thaw().await;
+        }
         driver.execute(task, program).await
     }
 
@@ -393,6 +402,14 @@ impl ShoalBackend for NodeBackend {
     async fn restore(&self, backup: Backup, availability: Availability, force: bool) -> Result<(), ApiError> {
         let backup = Box::new(backup);
         self.change(|reply| Command::Restore { backup, availability, force, reply }).await
+    }
+
+    async fn plan_promotion(&self, volume: String, force: bool) -> Result<PlannedPromotion, ApiError> {
+        let planned = self.read_control(move |control, now| {
+            let plan = |facts: Facts<'_>| promotion::by_request(facts, &volume, force, now.wall);
+            with_facts(control.store(), control.nodes(), now.time, plan)
+        });
+        Ok(planned.await??)
     }
 
     async fn volume_moves(&self) -> Result<Arc<Moves>, ApiError> {

@@ -133,6 +133,7 @@ pub(super) struct Member {
     pub(super) gossiped: watch::Receiver<Advertised>,
     pub(super) port_errors: watch::Receiver<BTreeMap<PublishedPort, String>>,
     pub(super) volumes: watch::Receiver<BTreeMap<String, Option<NodeId>>>,
+    pub(super) standby: watch::Receiver<shoal_protocol::volume::VolumeReports>,
     pub(super) waiters: Waiters,
 }
 
@@ -168,6 +169,7 @@ impl Member {
             answer = self.drainer.next() => MemberEvent::Drain(answer),
             Ok(()) = self.port_errors.changed() => MemberEvent::PortErrors,
             Ok(()) = self.volumes.changed() => MemberEvent::Volumes,
+            Ok(()) = self.standby.changed() => MemberEvent::Volumes,
         }
     }
 
@@ -220,8 +222,9 @@ impl Member {
             }
             MemberEvent::Volumes => {
                 let volumes = self.volumes.borrow_and_update().clone();
+                let standby = self.standby.borrow_and_update().clone();
                 let status = self.control.local_status().clone();
-                self.handle(Event::Status(Box::new(NodeStatus { volumes, ..status })));
+                self.handle(Event::Status(Box::new(NodeStatus { volumes, standby, ..status })));
             }
             MemberEvent::ShellStopped(shell) => return Err(ShellStopped(shell)),
         }
@@ -286,6 +289,7 @@ impl Member {
                 Action::Probe { node, address, request, timeout } => self.probe(node, address, request, timeout),
                 Action::MeasurePath { node, address } => self.measure_path(node, address),
                 Action::Overlay(plan) => self.shells.overlay.apply(*plan),
+                Action::Standby(plan) => self.shells.moves.iter().for_each(|moves| moves.set_standby_plan(&plan)),
                 Action::OpenNetworks(attachments) => self.open_networks(attachments),
                 Action::Routes { ingress, host } => self.ingress.apply(ingress, host),
                 Action::Peers { known, far, is_star, banned } => {

@@ -11,7 +11,7 @@ use shoal_api::{DockerProxy, InitOptions};
 use shoal_containers::driver;
 use shoal_containers::driver::metrics::InstrumentedDriver;
 use shoal_containers::driver::secrets::TaskFiles;
-use shoal_containers::moves::{Moves, ReportedVolumes};
+use shoal_containers::moves::Moves;
 use shoal_control::core::{Boot, Control, Event, Faults, LostChanges, bootstrap};
 use shoal_control::lease;
 use shoal_control::overlay::plan;
@@ -73,12 +73,12 @@ pub(super) struct InitialState {
     pub(super) seeds: Vec<String>,
 }
 
-/// Returns the volumes that a node reported last, according to its own disk.
-fn reported_volumes(records: &[Record], node: NodeId) -> ReportedVolumes {
+/// Returns the status that a node reported last, according to its own disk.
+fn reported_status(records: &[Record], node: NodeId) -> NodeStatus {
     let status = records.iter().find(|record| record.key == Key::NodeStatus(node));
     match status.map(Value::from_record) {
-        Some(Ok(Some(Value::NodeStatus(status)))) => status.volumes,
-        _ => ReportedVolumes::new(), // a node that never reported anything
+        Some(Ok(Some(Value::NodeStatus(status)))) => status,
+        _ => NodeStatus::default(), // a node that never reported anything
     }
 }
 
@@ -145,7 +145,7 @@ impl Daemon {
         let cluster = start.membership.cluster()?;
         self.record_membership(&start, is_new).await?;
         let (driver, overlay) = self.open_driver(node, cluster, &start.records).await?;
-        let status = self.node_status(driver.as_ref(), reported_volumes(&start.records, node)).await?;
+        let status = self.node_status(driver.as_ref(), reported_status(&start.records, node)).await?;
         let found = standalone::startup_events(node, &driver).await?;
 
         let expires = expiry(&start.membership, &start.key.public_key())?;
@@ -187,6 +187,7 @@ impl Daemon {
             membership: start.membership,
             port_errors: ingress.port_errors(),
             volumes: Moves::watch(moves.as_ref(), status.volumes),
+            standby: Moves::watch_standby(moves.as_ref(), status.standby),
             shells: Shells::new(node, driver, overlay, transport.clone(), &renewer, sender.clone(), moves),
             telemetry: self.metrics.telemetry(),
             incarnations: Default::default(),
@@ -353,13 +354,14 @@ impl Daemon {
     }
 
     /// Returns what this node reports about itself first, with the volumes that it reported before it was restarted.
-    async fn node_status(&self, driver: &dyn driver::Driver, reported: ReportedVolumes) -> anyhow::Result<NodeStatus> {
+    async fn node_status(&self, driver: &dyn driver::Driver, reported: NodeStatus) -> anyhow::Result<NodeStatus> {
         let capacity = driver.capacity().await.context("failed to measure this node's CPU and memory")?;
         Ok(NodeStatus {
             nano_cpus: capacity.nano_cpus,
             memory_bytes: capacity.memory_bytes,
             engine: driver.engine(),
-            volumes: driver.volumes().map_or_else(ReportedVolumes::new, |_| reported),
+            volumes: driver.volumes().map(|_| reported.volumes).unwrap_or_default(),
+            standby: reported.standby,
             ..super::base_status(&self.config, self.addresses.advertised)
         })
     }

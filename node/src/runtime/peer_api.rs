@@ -32,14 +32,15 @@ pub(super) async fn call_peer(
 }
 
 /// Returns true if a peer may send this request. Any node may drain or resume itself, and read task statistics, network
-/// checks, layers by digest, the built images of its tasks, the list of volumes, volumes offered to it, and task logs
-/// (a worker only those of its own services). Managers may also list and load images, manage volumes, and exec, attach
-/// or copy files in task containers. Everything else goes through the replicated state or a lease holder.
+/// checks, layers by digest, the built images of its tasks, the list of volumes, volumes offered to it or of which it
+/// is the standby, and task logs (a worker only those of its own services). Managers may also list and load images,
+/// manage volumes, and exec, attach or copy files in task containers. Everything else goes through the replicated state
+/// or a lease holder.
 fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
     let task_route = path.strip_prefix("/tasks/").and_then(|rest| rest.split_once('/')).map(|(_, what)| what);
     let is_exec =
         task_route.is_some_and(|what| matches!(what, "exec" | "attach" | "resize") || what.starts_with("exec/"));
-    let is_volume = path.starts_with("/shoal/volumes/") && !path.ends_with("/move");
+    let is_volume = path.starts_with("/shoal/volumes/") && !path.ends_with("/move") && !path.ends_with("/promote");
     let move_step = path.strip_prefix("/shoal/moves/").and_then(|rest| rest.split_once('/')).map(|(_, step)| step);
     match *method {
         Method::GET | Method::HEAD | Method::PUT if task_route == Some("archive") => is_manager,
@@ -48,8 +49,8 @@ fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
         Method::GET if path.starts_with("/shoal/layers/") || task_route == Some("image") => true,
         Method::GET => task_route == Some("logs") || is_manager && (is_volume || is_exec || path == "/shoal/images"),
         Method::POST => {
-            matches!(path, "/shoal/self/drain" | "/shoal/self/resume")
-                || matches!(move_step, Some("files" | "give" | "confirm" | "decline"))
+            matches!(path, "/shoal/self/drain" | "/shoal/self/resume" | "/shoal/standby/round")
+                || matches!(move_step, Some("files" | "give" | "confirm" | "decline" | "base" | "identity"))
                 || is_manager && (path == "/images/load" || is_volume || is_exec || move_step == Some("finish"))
         }
         Method::DELETE => is_manager && is_volume,
@@ -124,6 +125,8 @@ mod tests {
             (Method::POST, "/shoal/volumes/db/move", true, false),
             (Method::DELETE, "/shoal/volumes/db", false, false),
             (Method::DELETE, "/shoal/volumes/db", true, true),
+            (Method::POST, "/shoal/volumes/db/promote", true, false),
+            (Method::POST, "/shoal/standby/round", false, true),
             (Method::POST, "/shoal/moves/abc/files", false, true),
             (Method::POST, "/shoal/moves/abc/finish", false, false),
             (Method::POST, "/shoal/services/web/move", true, false),

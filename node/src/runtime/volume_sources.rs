@@ -12,6 +12,7 @@ use futures::{StreamExt, TryStreamExt};
 use shoal_api::{COPY_HEADER, read_error_message};
 use shoal_containers::moves::{MoveError, SourceClient, TarStream};
 use shoal_protocol::NodeId;
+use shoal_protocol::volume::Identity;
 
 use super::peer_api::call_peer;
 use crate::transport::TransportHandle;
@@ -19,15 +20,24 @@ use crate::transport::TransportHandle;
 /// Timeout for a node to begin its response. Before that, the node checks who uses the volume, or writes to its disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The same for a request with the hashes of a volume's blocks, which take a thousandth of its size.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+/// Upper bound on the JSON of a volume's identity in bytes.
+const IDENTITY_BYTES_MAX: usize = 1024;
+
 /// Requests volumes from other nodes.
 pub(super) struct TransportSources(pub(super) TransportHandle);
 
 impl TransportSources {
     async fn request(&self, node: NodeId, path: String) -> Result<Response, MoveError> {
-        let request =
-            Request::builder().method(Method::POST).uri(path).header(header::HOST, "shoal").body(Body::empty());
+        self.send(node, path, Body::empty(), RESPONSE_TIMEOUT).await
+    }
+
+    async fn send(&self, node: NodeId, path: String, body: Body, limit: Duration) -> Result<Response, MoveError> {
+        let request = Request::builder().method(Method::POST).uri(path).header(header::HOST, "shoal").body(body);
         let request = request.map_err(|error| MoveError::Failed(error.to_string()))?;
-        let response = tokio::time::timeout(RESPONSE_TIMEOUT, call_peer(&self.0, node, request)).await;
+        let response = tokio::time::timeout(limit, call_peer(&self.0, node, request)).await;
         let response = response.map_err(|_| MoveError::Unreachable(format!("node {node} does not answer")))?;
         let response = response.map_err(|error| MoveError::Unreachable(error.message))?;
         match response.status() {
@@ -61,5 +71,23 @@ impl SourceClient for TransportSources {
 
     async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
         self.request(node, format!("/shoal/moves/{ticket}/decline")).await.map(drop)
+    }
+
+    async fn set_base(&self, node: NodeId, ticket: &str, snapshot: TarStream) -> Result<(), MoveError> {
+        let path = format!("/shoal/moves/{ticket}/base");
+        self.send(node, path, Body::from_stream(snapshot), UPLOAD_TIMEOUT).await.map(drop)
+    }
+
+    async fn identity(&self, node: NodeId, ticket: &str) -> Result<Option<Identity>, MoveError> {
+        let body = self.request(node, format!("/shoal/moves/{ticket}/identity")).await?.into_body();
+        let json = tokio::time::timeout(RESPONSE_TIMEOUT, axum::body::to_bytes(body, IDENTITY_BYTES_MAX)).await;
+        let json = json.map_err(io::Error::from)?.map_err(io::Error::other)?;
+        Ok(serde_json::from_slice(&json).map_err(io::Error::from)?)
+    }
+
+    async fn round(&self, node: NodeId, request: TarStream) -> Result<TarStream, MoveError> {
+        let path = "/shoal/standby/round".to_owned();
+        let response = self.send(node, path, Body::from_stream(request), UPLOAD_TIMEOUT).await?;
+        Ok(response.into_body().into_data_stream().map_err(io::Error::other).boxed())
     }
 }

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::volume::LABEL_SET_ASIDE;
+
 /// The volumes of one node: a part of the answer to `GET /shoal/volumes`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -39,6 +41,16 @@ pub struct NodeVolume {
     pub written_at: String,
     /// Names of the containers that use the volume and have not ended.
     pub users: Vec<String>,
+    /// For a standby copy, whose name ends with `@standby`, its age in seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copy_age_seconds: Option<u64>,
+}
+
+impl NodeVolume {
+    /// Returns true if no container uses the volume, and it is neither a standby copy nor was set aside.
+    pub fn is_dangling(&self) -> bool {
+        self.users.is_empty() && self.copy_age_seconds.is_none() && !self.labels.contains_key(LABEL_SET_ASIDE)
+    }
 }
 
 /// The progress of a volume's move to another node, or of its copy for a backup.
@@ -63,4 +75,65 @@ impl MoveProgress {
     pub fn is_finished(&self) -> bool {
         matches!(&*self.stage, "moved" | "ready" | "failed")
     }
+}
+
+/// The standby copy of a volume: a part of the answer to `GET /shoal/status`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct StandbyStatus {
+    /// Name of the volume.
+    pub volume: String,
+    /// Names of the services that ask for the copy.
+    pub services: Vec<String>,
+    /// Generation of the volume.
+    pub generation: u64,
+    /// Host name of the node that has the volume.
+    pub primary: String,
+    /// Host name of the node that has the newest copy, or gets the first; empty until one is chosen.
+    pub node: String,
+    /// The copy has all that was written before this time, in RFC 3339 format; empty if there is no copy.
+    pub copied_at: String,
+    /// Age of the copy; `None` if there is none.
+    pub age_seconds: Option<u64>,
+    /// Milliseconds for which the writers were frozen for this copy.
+    pub pause_ms: u64,
+    /// Bytes that were sent for this copy.
+    pub sent_bytes: u64,
+    /// The reason why the last round failed; empty if it did not.
+    pub error: String,
+    /// The warning of `shoal status` about this volume; empty if there is none.
+    pub problem: String,
+}
+
+impl StandbyStatus {
+    /// Returns the age of the copy for people, such as `1m5s`.
+    pub fn age(&self) -> String {
+        self.age_seconds.map_or_else(|| "no copy yet".to_owned(), age_text)
+    }
+}
+
+/// Formats the age of a copy, such as `1m5s`.
+pub fn age_text(seconds: u64) -> String {
+    crate::units::go_duration(seconds.saturating_mul(1_000_000_000))
+}
+
+/// The answer to `POST /shoal/volumes/{name}/promote`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Promotion {
+    /// Names of the volumes that are promoted together.
+    pub volumes: Vec<String>,
+    /// Names of the services that ask for their copies.
+    pub services: Vec<String>,
+    /// Host name of the node that had the volumes.
+    pub from: String,
+    /// Host name of the node that has the copies.
+    pub to: String,
+    /// Identifier of that node.
+    #[serde(rename = "ToID")]
+    pub to_id: String,
+    /// The copies have all that was written before this time, in RFC 3339 format.
+    pub copied_at: String,
+    /// Age of the copies.
+    pub age_seconds: u64,
 }

@@ -24,6 +24,9 @@ pub const VOLUME_NAME_CHARS_MAX: usize = 255;
 /// Upper bound on the labels of one volume, and on the options of its driver.
 pub const VOLUME_LABELS_MAX: usize = 128;
 
+/// The end of a mount's source that stands for the standby copy of a volume. No volume has such a name.
+pub const COPY_SUFFIX: &str = "@standby";
+
 /// One mount of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -198,7 +201,12 @@ impl Mount {
     pub fn is_local_volume(&self) -> bool {
         let driver = self.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
         let is_mount = driver.is_some_and(|driver| !driver.options.is_empty());
-        self.is_named_volume() && !is_mount && !self.needs_engine()
+        self.is_named_volume() && !is_mount && !self.needs_engine() && self.copy_of().is_none()
+    }
+
+    /// Returns the name of the volume whose standby copy this mounts.
+    pub fn copy_of(&self) -> Option<&str> {
+        self.source.strip_suffix(COPY_SUFFIX).filter(|_| self.kind == MountKind::Volume)
     }
 }
 
@@ -257,7 +265,10 @@ fn validate_paths(mount: &Mount) -> Result<(), SpecError> {
         MountKind::Volume if source.starts_with('/') => {
             return invalid(format!("invalid volume mount source, must not be an absolute path: {source}"));
         }
-        MountKind::Volume if !source.is_empty() => validate_volume_name(source)?,
+        MountKind::Volume if mount.copy_of().is_some() && !mount.read_only => {
+            return invalid(format!("the mount of {source} must be read-only: add 'readonly', or ':ro' in a stack"));
+        }
+        MountKind::Volume if !source.is_empty() => validate_volume_name(mount.copy_of().unwrap_or(source))?,
         MountKind::Tmpfs if !source.is_empty() => return invalid("invalid tmpfs source, source must be empty"),
         MountKind::Bind | MountKind::Volume | MountKind::Tmpfs => {}
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{ServiceSpec, SpecError};
 use crate::units::Nanos;
 
-/// Label for the policy when a node fails: [`RESCHEDULE`] or [`WAIT`].
+/// Label for the policy when a node fails: [`RESCHEDULE`], [`WAIT`] or [`PROMOTE`].
 pub const ON_NODE_LOSS: &str = "shoal.on-node-loss";
 
 /// Label for the time to wait for a failed node before its tasks are started elsewhere, such as `30s`.
@@ -23,6 +23,9 @@ pub const RESCHEDULE: &str = "reschedule";
 /// Value of [`ON_NODE_LOSS`]: start the tasks nowhere else until their node is back or was removed.
 pub const WAIT: &str = "wait";
 
+/// Value of [`ON_NODE_LOSS`]: start the tasks with the standby copy of their volumes.
+pub const PROMOTE: &str = "promote";
+
 /// Default time to wait for a failed node if its task has data there, for a service that is rescheduled. Longer than a
 /// switch or a daemon needs to restart, shorter than a machine needs to reboot.
 pub const TIMEOUT_WITH_DATA: Duration = Duration::from_secs(30);
@@ -37,6 +40,8 @@ pub enum OnNodeLoss {
     Wait,
     /// Wait for the node if they have data there, else start them on other nodes at once.
     WaitForData,
+    /// Promote the standby copy of their volumes after this time. They wait until that has happened.
+    Promote(Duration),
 }
 
 impl OnNodeLoss {
@@ -48,13 +53,15 @@ impl OnNodeLoss {
         let timeout = timeout.transpose()?.map(|timeout| Duration::from_nanos(timeout.0));
         match (labels.get(ON_NODE_LOSS).map(String::as_str), timeout) {
             (None | Some(RESCHEDULE), timeout) => Ok(Self::Reschedule(timeout)),
+            (Some(PROMOTE), timeout) => Ok(Self::Promote(timeout.unwrap_or(TIMEOUT_WITH_DATA))),
             (Some(WAIT), None) => Ok(Self::Wait),
             (Some(WAIT), Some(_)) => {
                 Err(invalid(TIMEOUT_LABEL, format!("this label has no effect with {ON_NODE_LOSS}={WAIT}")))
             }
-            (Some(text), _) => {
-                Err(invalid(ON_NODE_LOSS, format!("'{text}' is not known: expected {RESCHEDULE} or {WAIT}")))
-            }
+            (Some(text), _) => Err(invalid(
+                ON_NODE_LOSS,
+                format!("'{text}' is not known: expected {RESCHEDULE} or {WAIT}, or {PROMOTE} with a standby"),
+            )),
         }
     }
 
@@ -73,7 +80,7 @@ impl OnNodeLoss {
         match self {
             Self::Reschedule(Some(timeout)) => Some(timeout),
             Self::Reschedule(None) => Some(if keeps_data { TIMEOUT_WITH_DATA } else { Duration::ZERO }),
-            Self::Wait => None,
+            Self::Wait | Self::Promote(_) => None,
             Self::WaitForData => (!keeps_data).then_some(Duration::ZERO),
         }
     }

@@ -146,6 +146,9 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
 pub fn validate_standalone(spec: &ContainerSpec, limits: &Limits) -> Result<(), SpecError> {
     spec.healthcheck.iter().try_for_each(health::validate)?;
     mount::validate(&spec.mounts)?;
+    if spec.mounts.iter().any(|mount| mount.copy_of().is_some()) {
+        return invalid("only the tasks of services can mount a standby copy: use 'shoal run'");
+    }
     container::validate(spec)?;
     validate_resources(limits.nano_cpus, limits.memory_bytes)
 }

@@ -22,6 +22,9 @@ impl Sim {
                 let error = format!("No such image: {}", plan.spec.image);
                 vec![(Duration::from_millis(20), DriverReport::Rejected { error })]
             }
+            DriverCall::Prepare(plan) if !self.admit_to_volumes(index, plan) => {
+                vec![(Duration::from_millis(20), DriverReport::RetryLater { reason: "no data".to_owned() })]
+            }
             _ => self.hosts[index].drive(task, call, &mut self.random),
         };
         if starts {

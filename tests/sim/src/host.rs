@@ -87,6 +87,8 @@ pub struct Host {
     left_behind: Option<LostChanges>,
     incarnation: u64,
     containers: BTreeMap<TaskId, Container>,
+    /// The named volumes and standby copies on the disk.
+    pub storage: super::volumes::Storage,
     /// Number of containers that were ever created here.
     pub made: usize,
     /// Number of containers that ended with exit code 0.
@@ -125,6 +127,7 @@ impl Host {
             left_behind: None,
             incarnation: 0,
             containers: BTreeMap::new(),
+            storage: Default::default(),
             made: 0,
             ended_well: 0,
             met: BTreeMap::new(),
@@ -204,7 +207,7 @@ impl Host {
             restarted: !std::mem::take(&mut self.is_recovered) && self.incarnation > 1,
             voter_timeout: VOTER_TIMEOUT,
             mesh_limit: options.mesh_limit,
-            status,
+            status: self.storage.report(status),
             serves_host_ports: false,
             addresses: BTreeMap::new(),
             seed,

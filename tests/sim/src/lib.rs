@@ -36,6 +36,7 @@ mod specs;
 pub mod trace;
 pub mod upgrades;
 mod uplinks;
+pub mod volumes;
 pub mod workload;
 
 pub use counts::Counts;
@@ -452,6 +453,7 @@ impl Sim {
                 }
                 Action::Probe { node, request, timeout, .. } => self.probe(index, node, request, timeout),
                 Action::MeasurePath { node, .. } => self.measure_path(index, node),
+                Action::Standby(plan) => self.hosts[index].storage.plan = Some((life, plan)),
                 Action::RotateKeys => self.rotate(index),
                 Action::BeginLineage => self.succeed(index),
                 Action::Removed => self.hosts[index].crash(true),

@@ -41,6 +41,7 @@ pub fn all() -> Result<Vec<String>> {
     record(&mut lines, |_| Key::Lineage, |value: Lineage| Value::Lineage(value))?;
     record(&mut lines, |_| Key::Shares(object), |value: Shares| Value::Shares(value))?;
     record(&mut lines, |_| Key::Demand(node), |value: Demand| Value::Demand(value))?;
+    record(&mut lines, |_| Key::volume("db"), Value::Volume)?;
     let template = |json: &String| Key::template(service, TemplateRef::hash_of(json));
     record(&mut lines, template, |value: String| Value::Template(value))?;
     Ok(lines)

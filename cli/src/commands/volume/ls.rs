@@ -1,7 +1,7 @@
 //! `shoal volume ls`.
 
 use serde::Serialize;
-use shoal_protocol::docker_api::NodeVolumes;
+use shoal_protocol::docker_api::{NodeVolumes, age_text};
 use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::units::human_size;
 
@@ -29,6 +29,9 @@ pub(crate) struct LsArgs {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Row {
+    copy_age: String,
+    #[serde(skip)]
+    is_dangling: bool,
     created_at: String,
     driver: &'static str,
     labels: String,
@@ -47,6 +50,7 @@ const LISTING: Listing = Listing {
         ("Node", "NODE"),
         ("Size", "SIZE"),
         ("Users", "USED BY"),
+        ("CopyAge", "COPY AGE"),
         ("Driver", "DRIVER"),
         ("Labels", "LABELS"),
         ("Mountpoint", "MOUNTPOINT"),
@@ -54,6 +58,9 @@ const LISTING: Listing = Listing {
         ("CreatedAt", "CREATED AT"),
     ],
 };
+
+/// The listing if there are standby copies.
+const WITH_COPIES: Listing = Listing { table: r"{{.Name}}\t{{.Node}}\t{{.Size}}\t{{.Users}}\t{{.CopyAge}}", ..LISTING };
 
 /// Lists the volumes of all nodes.
 pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
@@ -67,6 +74,8 @@ fn render(nodes: &[NodeVolumes], args: &LsArgs) -> Result<String, CliError> {
         for volume in &node.volumes {
             let labels = volume.labels.iter().map(|(name, value)| format!("{name}={value}"));
             let row = Row {
+                copy_age: volume.copy_age_seconds.map(age_text).unwrap_or_default(),
+                is_dangling: volume.is_dangling(),
                 created_at: volume.created_at.clone(),
                 driver: "local",
                 labels: labels.collect::<Vec<_>>().join(","),
@@ -86,7 +95,8 @@ fn render(nodes: &[NodeVolumes], args: &LsArgs) -> Result<String, CliError> {
     if args.quiet && args.format == TABLE {
         return Ok(rows.iter().map(|row| format!("{}\n", row.name)).collect());
     }
-    LISTING.render(&rows, &args.format)
+    let listing = if rows.iter().all(|row| row.copy_age.is_empty()) { LISTING } else { WITH_COPIES };
+    listing.render(&rows, &args.format)
 }
 
 /// Returns whether a volume matches the filters. As with Docker, one value of each key has to match.
@@ -97,9 +107,7 @@ fn matches_filters(row: &Row, filters: &[Filter]) -> Result<bool, CliError> {
         ("label", value) => {
             Ok(row.labels.split(',').any(|label| label == value || label.split('=').next() == Some(value)))
         }
-        ("dangling", value @ ("true" | "1" | "false" | "0")) => {
-            Ok(row.users.is_empty() == matches!(value, "true" | "1"))
-        }
+        ("dangling", value @ ("true" | "1" | "false" | "0")) => Ok(row.is_dangling == matches!(value, "true" | "1")),
         (key, value) => Err(CliError::Misused(format!("invalid filter '{key}={value}'"))),
     };
     for filter in filters {

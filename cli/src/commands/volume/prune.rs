@@ -20,7 +20,7 @@ pub(crate) struct PruneArgs {
 pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError> {
     let nodes = list_on_all_nodes(client, true).await?;
     let all = nodes.iter().flat_map(|node| node.volumes.iter().map(move |volume| (node, volume)));
-    let unused: Vec<_> = all.filter(|(_, volume)| volume.users.is_empty()).collect();
+    let unused: Vec<_> = all.filter(|(_, volume)| volume.is_dangling()).collect();
     if !args.force && !unused.is_empty() {
         let mut text =
             "WARNING! This will remove all volumes not used by at least one container, with their data:\n".to_owned();

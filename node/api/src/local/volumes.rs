@@ -8,6 +8,7 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_containers::driver::volumes::{LABEL_ANONYMOUS, VolumeRemoval, VolumeSettings};
+use shoal_protocol::volume::LABEL_SET_ASIDE;
 
 use super::prune;
 use crate::server::filters::Filters;
@@ -113,7 +114,8 @@ pub(crate) async fn prune(State(api): State<Api>, Query(query): Query<ListQuery>
     let mut bytes = 0;
     for volume in volumes.volumes(false).await? {
         let labels = &volume.settings.labels;
-        if !(takes_named || labels.contains_key(LABEL_ANONYMOUS)) || !is_chosen(volume.created, labels) {
+        let is_prunable = takes_named && !labels.contains_key(LABEL_SET_ASIDE) || labels.contains_key(LABEL_ANONYMOUS);
+        if !is_prunable || !is_chosen(volume.created, labels) {
             continue;
         }
         let name = volume.name.clone();

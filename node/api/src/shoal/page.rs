@@ -25,6 +25,7 @@ use crate::{Api, ApiError, logs};
 
 mod contents;
 mod html;
+mod standby;
 mod usage;
 
 /// Age up to which contents are reused. So the node renders them at most once in this time, however many browsers ask.

@@ -11,6 +11,7 @@ mod cluster_routes;
 mod move_coordinator;
 mod move_plan;
 pub(crate) mod peer_routes;
+mod standby_routes;
 
 /// Returns the routes for volumes on any node, and `/shoal/images`, which takes the same `?node=`.
 pub(super) fn routes(api: &Api) -> Router<Api> {
@@ -29,6 +30,10 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/volumes", get(cluster_routes::list))
         .route("/shoal/volumes/{name}/move", post(move_plan::move_volume))
         .route("/shoal/services/{name}/move", post(move_plan::move_service))
+        .route("/shoal/volumes/{name}/promote", post(standby_routes::promote))
+        .route("/shoal/standby/round", post(standby_routes::round))
+        .route("/shoal/moves/{ticket}/base", post(standby_routes::set_base))
+        .route("/shoal/moves/{ticket}/identity", post(standby_routes::identity))
         .route("/shoal/volumes/{name}/offer", post(peer_routes::offer))
         .route("/shoal/volumes/{name}/take", post(peer_routes::receive_volume))
         .route("/shoal/moves/{ticket}/finish", post(peer_routes::finish))

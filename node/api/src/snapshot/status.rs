@@ -102,6 +102,7 @@ impl StatusReport {
             warnings: warnings(facts),
             notes: facts.notes.iter().cloned().chain(unfinished_upgrade(facts)).collect(),
             services: Vec::new(),
+            standbys: Vec::new(),
             quarantined: facts.quarantined as u64,
         }
     }

@@ -12,6 +12,7 @@ use shoal_protocol::WallTime;
 use super::{failed, message, status};
 use crate::driver::DriverError;
 use crate::driver::volumes::{VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
+use crate::embedded::cgroup;
 
 /// Length of the names that the engine generates for volumes of a single container.
 const ANONYMOUS_NAME_CHARS: usize = 64;
@@ -69,6 +70,22 @@ impl Volumes for EngineVolumes {
         let containers = self.0.list_containers(Some(options)).await;
         let users = containers.map_err(|error| failed("failed to list containers", error))?.into_iter().map(user);
         Ok(users.filter(|user| !user.volumes.is_empty()).collect())
+    }
+
+    // The engine's own pause has no deadline, and would need the engine for the thaw.
+    async fn writer_cgroups(&self, volumes: &BTreeSet<String>) -> Result<Vec<String>, DriverError> {
+        let containers = self.0.list_containers(Some(ListContainersOptionsBuilder::new().build())).await;
+        let writes = |container: &ContainerSummary| {
+            let mut writable = container.mounts.iter().flatten().filter(|mount| mount.rw != Some(false));
+            container.state == Some(ContainerSummaryStateEnum::RUNNING)
+                && writable.any(|mount| mount.name.as_ref().is_some_and(|name| volumes.contains(name)))
+        };
+        let find = |id: String| {
+            let text = || format!("container {id} has no cgroup in /sys/fs/cgroup; run shoald beside the engine");
+            cgroup::find_by_name(&id).ok_or_else(|| DriverError::Refused(text()))
+        };
+        let containers = containers.map_err(|error| failed("failed to list containers", error))?;
+        containers.into_iter().filter(writes).filter_map(|container| container.id).map(find).collect()
     }
 }
 

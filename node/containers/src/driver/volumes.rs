@@ -29,6 +29,11 @@ pub trait Volumes: Send + Sync + 'static {
 
     /// Lists the containers that use named volumes, including those that have exited.
     async fn volume_users(&self) -> Result<Vec<VolumeUser>, DriverError>;
+
+    /// Returns the cgroups of the running containers that can write to any of these volumes, for the freezer.
+    async fn writer_cgroups(&self, _volumes: &BTreeSet<String>) -> Result<Vec<String>, DriverError> {
+        Err(DriverError::Refused("this driver cannot freeze containers".to_owned()))
+    }
 }
 
 /// A named volume.

@@ -17,7 +17,7 @@ pub(super) mod device_filter;
 mod freezer;
 mod limits;
 
-pub use freezer::{freeze, is_frozen, thaw};
+pub use freezer::{find_by_name, freeze, freeze_until, is_frozen, thaw};
 pub use limits::{CPU_PERIOD_MICROS, CgroupLimits};
 
 /// Timeout for the kernel to empty a group whose processes were killed.

@@ -16,7 +16,7 @@ use super::{MoveError, Moves, Stage, State};
 const FAILED_MOVE_TTL: Duration = Duration::from_secs(60);
 
 /// Longest time for which [`Moves::admit`] waits for a volume. The task then reports the reason and tries again.
-const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Permission to create a task's container. While it exists, none of the container's volumes is handed over to another
 /// node.
@@ -52,7 +52,7 @@ impl State {
 
     /// Fails if one of a task's volumes is being moved or copied, or failed to arrive. A move to this node learns that
     /// a task waits for it.
-    fn check_moves(&mut self, volumes: &BTreeSet<String>, me: NodeId) -> Result<(), AccessError> {
+    pub(super) fn check_moves(&mut self, volumes: &BTreeSet<String>, me: NodeId) -> Result<(), AccessError> {
         self.failed.retain(|_, (since, _)| since.elapsed() < FAILED_MOVE_TTL);
         for volume in volumes {
             if let Some((_, reason)) = self.failed.get(volume) {

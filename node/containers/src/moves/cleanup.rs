@@ -9,6 +9,7 @@ use std::io;
 
 use shoal_images::fs::remove_tree;
 
+use super::standby::marker;
 use super::{MoveError, Moves, Record, Stage, State, Ticket};
 use crate::driver::volumes::VolumeRemoval;
 
@@ -93,6 +94,7 @@ impl Moves {
         } else {
             self.check_unused(name).await?;
             let empty = move || {
+                marker::remove(&volume.path)?;
                 let children = fs::read_dir(&volume.path)?;
                 children.into_iter().try_for_each(|child| remove_tree(&child?.path()))
             };

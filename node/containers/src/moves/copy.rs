@@ -99,7 +99,7 @@ pub(super) async fn unpack(files: TarStream, to: PathBuf, durably: bool) -> Resu
     unpacked.map_err(|error| MoveError::Failed(describe(&error)))
 }
 
-fn describe(error: &dyn std::error::Error) -> String {
+pub(super) fn describe(error: &dyn std::error::Error) -> String {
     match error.source() {
         Some(source) => format!("{error}: {source}"),
         None => error.to_string(),

@@ -217,6 +217,7 @@ impl ReceiveJob {
     /// Copies the volume until this node has all of it and no container can have changed it since.
     async fn copy(&self) -> Result<(), MoveError> {
         let Copier { moves, ticket, path, progress, .. } = &self.copier;
+        self.copier.seed(&self.record.volume).await?;
         let mut base_copy = self.copier.precopy().await?;
         // This waits for all writes to the file system, also those of other programs. So it is done while the
         // containers still run. After their end only the changed files have to be synced, one by one.
@@ -244,6 +245,7 @@ impl ReceiveJob {
                 break;
             }
         }
+        self.copier.copy_identity().await?;
         Ok(moves.store_record(ticket, Record { stage: Stage::Complete, ..self.record.clone() })?)
     }
 

@@ -22,7 +22,7 @@ pub(super) struct Offer {
     /// The other node.
     pub(super) to: NodeId,
     /// The files as the other node has them after the copy numbered `copy`.
-    snapshot: Arc<Snapshot>,
+    pub(super) snapshot: Arc<Snapshot>,
     copy: u64,
     /// True if no container was created with the volume since the final copy was requested. Only then the volume may be
     /// handed over.
@@ -97,7 +97,7 @@ impl Moves {
     }
 
     /// Returns the name of the offered volume. Fails if the offer does not exist or is not for `requester`.
-    fn offered(&self, ticket: &str, requester: NodeId) -> Result<String, MoveError> {
+    pub(super) fn offered(&self, ticket: &str, requester: NodeId) -> Result<String, MoveError> {
         let state = self.lock();
         let offer = state.offers.get(ticket).filter(|offer| offer.to == requester);
         offer.map(|offer| offer.volume.clone()).ok_or(MoveError::Unknown)
@@ -162,7 +162,7 @@ impl Moves {
         Ok((copy, files))
     }
 
-    fn with_offer<T>(&self, ticket: &str, update: impl FnOnce(&mut Offer) -> T) -> Result<T, MoveError> {
+    pub(super) fn with_offer<T>(&self, ticket: &str, update: impl FnOnce(&mut Offer) -> T) -> Result<T, MoveError> {
         self.lock().offers.get_mut(ticket).map(update).ok_or(MoveError::Unknown)
     }
 

@@ -208,6 +208,19 @@ impl SourceClient for Link {
         self.0.deliver_request(node)?.handle_decline(ticket, self.1)?;
         self.0.deliver_response(())
     }
+
+    async fn set_base(&self, node: NodeId, ticket: &str, snapshot: TarStream) -> Result<(), MoveError> {
+        self.0.deliver_request(node)?.set_move_base(ticket, self.1, snapshot).await?;
+        self.0.deliver_response(())
+    }
+
+    async fn identity(&self, node: NodeId, ticket: &str) -> Result<Option<Identity>, MoveError> {
+        self.0.deliver_response(self.0.deliver_request(node)?.offered_identity(ticket, self.1).await?)
+    }
+
+    async fn round(&self, node: NodeId, request: TarStream) -> Result<TarStream, MoveError> {
+        self.0.deliver_response(self.0.deliver_request(node)?.send_round(self.1, request).await?)
+    }
 }
 
 async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {

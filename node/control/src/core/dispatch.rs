@@ -6,3 +6,4 @@ mod changes;
 mod messages;
 mod queries;
 mod settle;
+mod standby;

@@ -19,6 +19,7 @@ mod global;
 mod jobs;
 mod locality;
 mod node_loss;
+mod pinning;
 mod replacement;
 mod replicas;
 mod restart;

@@ -10,6 +10,7 @@ use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};
 use shoal_protocol::{NodeId, ServiceId};
 
 use crate::scheduler::Cluster;
+use crate::standby::placement::Pin;
 use crate::store::Store;
 
 /// The nodes of the other services that mount a volume of one service.
@@ -19,12 +20,14 @@ pub struct VolumeSharers {
     pub nodes: BTreeMap<NodeId, String>,
     /// The name of an older such service whose task has not been placed yet.
     pub unplanned: Option<String>,
+    /// The node that all sharers have to use, because the volume has a standby.
+    pub pin: Option<Pin>,
 }
 
 impl VolumeSharers {
     /// Looks up the sharers of a service.
     pub fn find(service: ServiceId, store: &Store, cluster: &Cluster) -> Self {
-        let mut sharers = Self::default();
+        let mut sharers = Self { pin: Pin::find(service, store, cluster), ..Self::default() };
         let (Some(own), Some(spec)) = (store.service(service), store.service_spec(service)) else { return sharers };
         if !spec.shares_volumes() || spec.common_mounts().next().is_none() {
             return sharers;

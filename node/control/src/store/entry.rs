@@ -175,6 +175,7 @@ impl Content {
             | Value::Demand(_)
             | Value::Level(_)
             | Value::Template(_)
+            | Value::Volume(_)
             | Value::NodeStatus(_)
             | Value::TaskReport(_)) => Self::Plain(Box::new(value)),
         })

@@ -18,6 +18,7 @@ use shoal_protocol::value::{
     Claim, ClusterObject, NodeObject, NodeStatus, Progress, RequestLog, ServiceObject, Slot, SlotTask, TaskReport,
     TemplateRef, Value, ValueError,
 };
+use shoal_protocol::volume::{VOLUME_TAG, VolumeRecord};
 use shoal_protocol::{Level, NodeId, ObjectId, ServiceId, TaskId};
 
 use super::entry::{Content, Decoded, Removed};
@@ -279,6 +280,17 @@ impl Store {
     /// Returns the number of addresses that a node needs in each network, as the node reports it.
     pub fn demand(&self, node: NodeId) -> Option<&Demand> {
         plain!(self.entries.get(&Key::Demand(node))?, Demand)
+    }
+
+    /// Returns the record of a volume with a standby.
+    pub fn volume(&self, name: &str) -> Option<&VolumeRecord> {
+        plain!(self.entries.get(&Key::volume(name))?, Volume)
+    }
+
+    /// Returns the records of all volumes with a standby.
+    pub fn volumes(&self) -> impl Iterator<Item = &VolumeRecord> {
+        let key = |about| Key::Other { tag: VOLUME_TAG, about, part: 0 };
+        self.entries.range(key(0)..=key(u128::MAX)).filter_map(|(_, entry)| plain!(entry, Volume))
     }
 
     /// Returns whether the record of a key is a tombstone.

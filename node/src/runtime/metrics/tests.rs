@@ -181,6 +181,7 @@ async fn one_of_each(all: &AllMetrics) {
     all.shells.health.record(PEER, shoal_control::view::Health::Suspect);
     crate::ingress::metrics::touch(&all.shells.ingress, PublishedPort::tcp(80));
     all.api.record_task(TaskUsage { memory_bytes: Some(1), ..TaskUsage::default() });
+    all.api.record_standbys(vec![Default::default()]);
     all.api.count_request(&axum::http::Method::GET, axum::http::StatusCode::OK, Duration::ZERO);
 }
 

@@ -52,6 +52,9 @@ pub(super) fn check(plan: &Plan, cluster: &Cluster) -> Result<(), String> {
     }
     for step in plan.services.iter().filter(|step| step.action != Action::Keep) {
         let error = check_service(&step.spec, &plan.stack, cluster).err();
+        // The daemon decides about a label that an earlier version stored with any value.
+        let was_valid = cluster.spec(&step.spec.name).is_none_or(|before| before.check_standby().is_ok());
+        let error = error.or_else(|| Some(step.spec.check_standby().err().filter(|_| was_valid)?.to_string()));
         errors.extend(error.map(|error| format!("service {}: {error}", step.spec.name)));
     }
     errors.extend(port_conflicts(plan, cluster));

@@ -52,7 +52,7 @@ impl Contents {
         let mut html = Html::default();
         self.warnings(&mut html);
         self.summary(&mut html);
-        html.fragment(&self.services());
+        html.fragment(&self.services()).fragment(&super::standby::render(&self.status.standbys));
         html.markup("<div class=\"pair\">").fragment(&self.nodes()).fragment(&self.leases()).markup("</div>");
         html.fragment(&self.tasks()).fragment(&self.recent_events());
         html

@@ -12,9 +12,11 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
-use shoal_containers::driver::volumes::VolumeSettings;
+use shoal_containers::driver::volumes::{VolumeInfo, VolumeSettings};
+use shoal_containers::moves::standby::copy_name;
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::{NodeVolume, NodeVolumes};
+use shoal_protocol::spec::mount::COPY_SUFFIX;
 use shoal_protocol::token::Role;
 
 use super::peer_routes::progress_response;
@@ -138,10 +140,11 @@ impl Api {
         let volumes = self.backend.volumes().await?;
         let found = volumes.volumes(sizes).await?;
         let users = volumes.volume_users().await?;
-        let describe = |volume: shoal_containers::driver::volumes::VolumeInfo| NodeVolume {
+        let stored_name = |name: &str| name.strip_suffix(COPY_SUFFIX).map_or_else(|| name.to_owned(), copy_name);
+        let describe = |volume: VolumeInfo| NodeVolume {
             users: users
                 .iter()
-                .filter(|user| !user.has_ended && user.volumes.contains(&volume.name))
+                .filter(|user| !user.has_ended && user.volumes.contains(&stored_name(&volume.name)))
                 .map(|user| match (&user.task, user.name.rsplit_once('.')) {
                     (Some(_), Some((task, _))) => task.to_owned(),
                     _ => user.name.clone(),
@@ -154,8 +157,17 @@ impl Api {
             mountpoint: volume.path.display().to_string(),
             size: volume.bytes,
             written_at: volume.written.map(|time| time.to_string()).unwrap_or_default(),
+            copy_age_seconds: None,
         };
-        Ok(NodeVolumes { volumes: found.into_iter().map(describe).collect(), ..NodeVolumes::default() })
+        let mut volumes: Vec<NodeVolume> = found.into_iter().map(describe).collect();
+        if let Ok(moves) = self.backend.volume_moves().await {
+            for (volume, copy) in moves.standby_copies(sizes).await? {
+                let copy_age_seconds = Some(self.backend.now().since(copy.taken).as_secs());
+                volumes.push(NodeVolume { copy_age_seconds, ..describe(volume) });
+            }
+            volumes.sort_by(|one, other| one.name.cmp(&other.name));
+        }
+        Ok(NodeVolumes { volumes, ..NodeVolumes::default() })
     }
 
     /// Returns this node's identifier. Fails if it is a worker.

@@ -62,6 +62,10 @@ pub(super) async fn move_service(
     let view = MovePlanner::read(&api, &request.to).await?;
     view.check_schedulable(&[&service], Some(service.id))?;
     let found = view.missing_volumes(service.id);
+    if request.leave_data && service.spec.standby().is_some() {
+        let text = "a service with a standby never starts without its data: use 'shoal volume promote', or --standby 0";
+        return Err(ApiError::invalid(text));
+    }
     if request.leave_data {
         // Tasks start where their volumes are, so the destination needs volumes of these names.
         for volume in found.into_values().flatten().collect::<BTreeSet<String>>() {
@@ -103,7 +107,10 @@ impl MovePlanner {
         let volumes = api.volumes_of_nodes(false, false).await?.into_iter().filter(|node| node.error.is_empty());
         // A volume with mount options has its files on a server, so there is nothing to move.
         let names = |node: NodeVolumes| {
-            let local = node.volumes.into_iter().filter(|volume| volume.options.is_empty());
+            let local = node
+                .volumes
+                .into_iter()
+                .filter(|volume| volume.options.is_empty() && volume.copy_age_seconds.is_none());
             (node.id, local.map(|volume| volume.name).collect())
         };
         Ok(Self { snapshot: api.backend.snapshot(want).await?, to, volumes: volumes.map(names).collect() })
@@ -115,6 +122,13 @@ impl MovePlanner {
             Some(volumes) => volumes.contains(volume),
             None => node.status.as_ref().is_some_and(|status| status.volumes.contains_key(volume)),
         }
+    }
+
+    /// Returns true if the destination has nothing that could stand in for a volume of `node`.
+    fn lacks(&self, node: &NodeView, volume: &str) -> bool {
+        let has_identity =
+            |node: &NodeView| node.status.as_ref().and_then(|status| status.standby.get(volume)?.identity).is_some();
+        !self.has_volume(&self.to, volume) || has_identity(node) && !has_identity(&self.to)
     }
 
     /// Returns the node that has a volume. Fails if there is none, if it is the destination, or if there are several
@@ -156,8 +170,7 @@ impl MovePlanner {
             let is_home = |node: &&NodeView| node.id != self.to.id && task.task.node.is_none_or(|home| home == node.id);
             for node in self.snapshot.nodes.iter().filter(is_home) {
                 let volumes = self.volumes_on(task, node).unwrap_or_default();
-                let missing =
-                    volumes.into_iter().filter(|name| self.has_volume(node, name) && !self.has_volume(&self.to, name));
+                let missing = volumes.into_iter().filter(|name| self.has_volume(node, name) && self.lacks(node, name));
                 found.entry(node.id).or_default().extend(missing);
             }
         }

@@ -45,7 +45,7 @@ impl From<MoveError> for ApiError {
 
 /// Returns the node that sent the request, since a ticket is valid for one node only. Fails for clients that are not
 /// nodes.
-fn require_peer(peer: Option<Extension<FromPeer>>) -> Result<NodeId, ApiError> {
+pub(super) fn require_peer(peer: Option<Extension<FromPeer>>) -> Result<NodeId, ApiError> {
     let text = "this request is for other nodes only: use 'shoal volume move'";
     peer.map(|Extension(FromPeer(node, _))| node).ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, text))
 }

@@ -32,7 +32,8 @@ impl Source<'_> {
                 copies.get_mut(name.as_str()).map(|nodes| nodes.insert(id, BTreeSet::new()));
             }
         }
-        copies.retain(|_, nodes| nodes.len() > 1);
+        // The record of a volume with a standby says which one is the data.
+        copies.retain(|name, nodes| nodes.len() > 1 && self.store.volume(name).is_none());
         for (id, _, spec) in self.store.services() {
             for mount in spec.common_mounts() {
                 let Some(nodes) = copies.get_mut(&*mount.source) else { continue };
@@ -77,8 +78,11 @@ impl Source<'_> {
         let has_data = |task: &SlotTask| {
             task.node.and_then(|node| self.store.report(node, task.id)).is_some_and(|report| report.keeps_data)
         };
-        let moves =
-            |spec: &ServiceSpec| matches!(spec.mode.kind(), ModeKind::Replicated { .. }) && !has_policy(&spec.labels);
+        let moves = |spec: &ServiceSpec| {
+            matches!(spec.mode.kind(), ModeKind::Replicated { .. })
+                && !has_policy(&spec.labels)
+                && spec.standby().is_none()
+        };
         let services =
             self.store.services().filter(|(id, _, spec)| moves(spec) && self.desired_tasks(*id).any(has_data));
         let names: BTreeSet<&str> = services.map(|(_, _, spec)| spec.name.as_str()).collect();

@@ -6,10 +6,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::{is_unified, write};
+use super::{children, is_unified, write};
 
 /// Timeout for freezing all processes. One that waits for a disk may take long.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Upper bound on the levels of the hierarchy in which a container's group is looked for.
+const SEARCH_DEPTH_MAX: usize = 8;
 
 /// Returns the freezer's control file, and the values that freeze and thaw the group.
 fn control_file(group: &str) -> (PathBuf, &'static str, &'static str) {
@@ -20,6 +23,16 @@ fn control_file(group: &str) -> (PathBuf, &'static str, &'static str) {
     }
 }
 
+/// Finds the outermost group whose name contains a container's identifier, as with each of Docker's cgroup drivers.
+pub fn find_by_name(container: &str) -> Option<String> {
+    let root = control_file("").0.parent()?.to_owned();
+    let below = |level: &Vec<PathBuf>| Some(level.iter().flat_map(|group| children(group)).collect());
+    let mut groups = std::iter::successors(Some(vec![root.clone()]), below).take(SEARCH_DEPTH_MAX).flatten();
+    let found =
+        groups.find(|group| group.file_name().is_some_and(|name| name.to_string_lossy().contains(container)))?;
+    Some(found.strip_prefix(root).ok()?.to_str()?.to_owned())
+}
+
 /// Returns true if the group is paused, or about to be.
 pub fn is_frozen(group: &str) -> bool {
     let (path, _, off) = control_file(group);
@@ -28,8 +41,12 @@ pub fn is_frozen(group: &str) -> bool {
 
 /// Freezes a group, and blocks until all its processes are frozen. After a timeout it thaws them.
 pub fn freeze(group: &str) -> io::Result<()> {
+    freeze_until(group, Instant::now() + FREEZE_TIMEOUT)
+}
+
+/// Like [`freeze`], with the time at which it gives up.
+pub fn freeze_until(group: &str, deadline: Instant) -> io::Result<()> {
     let (path, on, _) = control_file(group);
-    let deadline = Instant::now() + FREEZE_TIMEOUT;
     let (report, done) =
         if is_unified() { (path.with_file_name("cgroup.events"), "frozen 1") } else { (path.clone(), on) };
     while Instant::now() < deadline {

@@ -1,5 +1,6 @@
 //! Implements [`Volumes`]: lists, creates and removes the named volumes of a node.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 use std::{fs, io};
@@ -82,6 +83,19 @@ impl Volumes for Storage {
             }
             users.retain(|user| !user.volumes.is_empty());
             Ok(users)
+        };
+        blocking("failed to list containers", list).await
+    }
+
+    async fn writer_cgroups(&self, volumes: &BTreeSet<String>) -> Result<Vec<String>, DriverError> {
+        let containers = self.containers.clone();
+        let volumes = volumes.clone();
+        let list = move || {
+            let writers = bundle::list(&containers)?.into_iter().filter(|(directory, bundle)| {
+                bundle.plan.spec.mounts.iter().any(|mount| !mount.read_only && volumes.contains(&mount.source))
+                    && matches!(read_state(directory), Ok(RunState::Running(_)))
+            });
+            Ok(writers.map(|(_, bundle)| bundle.cgroup).collect())
         };
         blocking("failed to list containers", list).await
     }

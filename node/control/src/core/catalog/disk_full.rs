@@ -22,6 +22,7 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
         Write::UpdateNode { .. }
         | Write::UpdateCluster { .. }
         | Write::UpdateObject { .. }
+        | Write::UpdateVolumes { .. }
         | Write::ResealSecret { .. }
         | Write::ResealCredentials { .. }
         | Write::DrainForShutdown { .. }

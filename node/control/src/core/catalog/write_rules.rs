@@ -22,6 +22,7 @@ mod objects;
 #[cfg(test)]
 mod tests;
 mod updates;
+mod volumes;
 
 pub use objects::{DATA_BYTES_TOTAL_MAX, OBJECTS_MAX};
 use updates::History;
@@ -106,6 +107,7 @@ pub fn plan_write(
         Write::ResealSecret { id, key_generation, data } => objects::reseal(*id, *key_generation, data, store),
         Write::UpdateObject { kind, id, version, spec } => objects::update(*kind, *id, *version, spec, store, at),
         Write::RemoveObject { kind, id } => objects::remove(*kind, *id, store),
+        Write::UpdateVolumes { changes } => volumes::update(changes, store, at),
         Write::RaiseLevel { to } => level::raise(*to, store, at),
     }
 }
@@ -151,6 +153,7 @@ fn create_service(
         return Err(WriteError::Precondition(format!("the cluster has {SERVICES_MAX} services, which is the limit")));
     }
     objects::check_used(&spec, store)?;
+    volumes::check_service(id, &spec, store)?;
     let ports = allocate_ports(id, &spec, &[], store)?;
     let service = ServiceObject {
         index: at.index,
@@ -202,6 +205,7 @@ fn update_service(
     let credentials = if rollback { &CredentialsChange::Previous } else { credentials };
     let credentials = credentials::changed(id, current, credentials)?;
     objects::check_used(&spec, store)?;
+    volumes::check_service(id, &spec, store)?;
     let ports = allocate_ports(id, &spec, &current.ports, store)?;
     let History { previous_spec, previous_credentials, rolled_back, update } =
         updates::history(id, current, &spec, rollback, store);

@@ -1,6 +1,7 @@
 //! Tells the parts which records of the replicated state have changed.
 
 use shoal_protocol::value::Value;
+use shoal_protocol::volume::VOLUME_TAG;
 use shoal_protocol::{Key, Level, Now};
 
 use crate::core::Control;
@@ -15,6 +16,7 @@ impl Control {
         for key in &changed {
             self.outbox.telemetry.changes.record(*key, self.me);
             self.mark_dependents_on(*key);
+            self.standby.mark(*key);
             if key.status_of().is_some_and(|node| node != self.me) {
                 self.relay.mark_status(*key);
             }
@@ -40,6 +42,7 @@ impl Control {
                 self.tasks.mark_stale();
                 self.traffic.mark_stale();
             }
+            Key::Other { tag: VOLUME_TAG, .. } => self.planner.mark_all(),
             // The nodes to admit depend on the cluster's level.
             Key::Other { .. } => self.topology.mark_links(),
             // Claims of this lineage may have been ignored until now.

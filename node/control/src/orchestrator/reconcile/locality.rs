@@ -64,6 +64,9 @@ impl Reconciler<'_, '_> {
     /// Returns the node on which a slot's next task has to start, or `None` if the scheduler is free to choose. Returns
     /// an error with the reason if the task has to wait for a node.
     pub(super) fn preferred_node(&self, name: SlotName, slot: &Slot) -> Result<Option<NodeId>, String> {
+        if let Some(node) = self.pinned_node()? {
+            return Ok(Some(node));
+        }
         let accepts = |id: &NodeId| self.request.refusal(*id, self.cluster).is_none();
         let was_placed = slot.tasks.iter().any(|task| task.node.is_some() && self.desired.matches(task));
         let volumes = self.locate_volumes(name);

@@ -26,7 +26,7 @@ impl Reconciler<'_, '_> {
 
     /// Returns the time until which the service waits for the lost node of a task; `None` if it does not wait for it.
     fn task_wait_deadline(&self, task: &SlotTask) -> Option<Time> {
-        if self.is_requested_elsewhere(task) {
+        if self.is_requested_elsewhere(task) || self.is_superseded(task) {
             return None;
         }
         self.node_wait_deadline(task.node?, self.keeps_data(task))
@@ -60,7 +60,9 @@ impl Reconciler<'_, '_> {
 
     /// Returns the note to show for a task whose lost node is waited for.
     pub(super) fn node_wait_note(&self, task: &SlotTask) -> Option<String> {
-        Some(format!("waiting for its node until {}", self.describe_deadline(self.task_wait_deadline(task)?)))
+        let until = self.describe_deadline(self.task_wait_deadline(task)?);
+        let outage = self.input.sharers.pin.as_ref().and_then(|pin| pin.node.clone().err());
+        outage.or_else(|| Some(format!("waiting for its node until {until}")))
     }
 
     pub(super) fn describe_deadline(&self, until: Time) -> String {

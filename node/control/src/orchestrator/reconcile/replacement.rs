@@ -14,6 +14,9 @@ impl Reconciler<'_, '_> {
     pub(super) fn eviction_reason(&self, task: &SlotTask) -> Option<&'static str> {
         let id = task.node?;
         let node = self.cluster.nodes.get(&id)?;
+        if self.is_superseded(task) {
+            return Some("its volume was superseded");
+        }
         if node.is_drained() {
             return Some("its node is drained");
         }

@@ -42,7 +42,7 @@ impl Reconciler<'_, '_> {
     /// Returns whether a task that will be replaced keeps running for now: until its successor runs or, in stop-first
     /// order, until the successor is ready.
     pub(super) fn keeps_running(&self, task: &SlotTask) -> bool {
-        if self.state(task) != Some(TaskState::Running) || self.is_abandoned(task) {
+        if self.state(task) != Some(TaskState::Running) || self.is_abandoned(task) || self.is_superseded(task) {
             return false;
         }
         match self.volume_copy_target(task) {

@@ -65,7 +65,8 @@ fn a_service_follows_an_older_one_that_mounts_its_volume() {
     world.plan();
     assert_eq!(world.current()[0].1.note, "waiting for app, with which it shares a volume, to get a node");
     assert!(world.wake.is_some());
-    world.sharers = VolumeSharers { nodes: BTreeMap::from([(NodeId(3), "app".to_owned())]), unplanned: None };
+    world.sharers =
+        VolumeSharers { nodes: BTreeMap::from([(NodeId(3), "app".to_owned())]), unplanned: None, pin: None };
     world.set_availability(3, Availability::Pause);
     world.settle();
     assert_eq!(world.current()[0].1.note, "waiting for room on node n3, where it shares a volume with app");

@@ -93,7 +93,7 @@ const fn engine(method: &'static str, path: &'static str, draw: fn(&mut StdRng) 
 }
 
 /// All endpoints. A test compares them with the daemon's routes.
-pub const ENDPOINTS: [Endpoint; 131] = [
+pub const ENDPOINTS: [Endpoint; 135] = [
     node("GET", "/", |_| plain(NO_NAMES)),
     node("GET", "/shoal/page", |_| plain(NO_NAMES)),
     node("GET", "/_ping", |_| plain(NO_NAMES)),
@@ -129,6 +129,10 @@ pub const ENDPOINTS: [Endpoint; 131] = [
     }),
     node("POST", "/shoal/moves/{ticket}/finish", |_| plain(TICKETS)),
     peers("/shoal/moves/{ticket}/files", |_| query(TICKETS, vec![("have", json!(0)), ("last", json!(1))])),
+    node("POST", "/shoal/volumes/{name}/promote", |_| body(VOLUMES, json!({"DryRun": true, "ToID": "<node>"}))),
+    peers("/shoal/standby/round", |_| plain(NO_NAMES)),
+    peers("/shoal/moves/{ticket}/base", |_| plain(TICKETS)),
+    peers("/shoal/moves/{ticket}/identity", |_| plain(TICKETS)),
     peers("/shoal/moves/{ticket}/give", |_| plain(TICKETS)),
     peers("/shoal/moves/{ticket}/confirm", |_| plain(TICKETS)),
     peers("/shoal/moves/{ticket}/decline", |_| plain(TICKETS)),

@@ -1,0 +1,90 @@
+//! `shoal volume promote`.
+
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+use shoal_protocol::TaskState;
+use shoal_protocol::docker_api::{Promotion, Service, Task, age_text};
+use shoal_protocol::spec::mount::COPY_SUFFIX;
+
+use crate::client::{Client, escape};
+use crate::error::CliError;
+use crate::output::print;
+use crate::progress::{self, Intent};
+use crate::prompt::confirm;
+use crate::table::printable;
+
+/// Time in which the managers have to give up the tasks on the former node, and the interval at which that is checked.
+const REPLAN_TIMEOUT: Duration = Duration::from_secs(30);
+const REPLAN_POLL: Duration = Duration::from_millis(100);
+
+/// Flags of `volume promote`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_long_help = "The service goes on without what was written after the copy was taken. Its other volumes \
+                             are promoted too. When the former node returns, its task is stopped and its volume is \
+                             kept as VOLUME.aside-1. Until then a node that is only cut off may go on writing."
+)]
+pub(crate) struct PromoteArgs {
+    /// Exit immediately instead of waiting for the service to converge
+    #[arg(short, long)]
+    detach: bool,
+    /// Only show which copy would be promoted, and its age
+    #[arg(long)]
+    dry_run: bool,
+    /// Go back to the copy although the volume's node is up
+    #[arg(long)]
+    force: bool,
+    /// Suppress progress output
+    #[arg(short, long)]
+    quiet: bool,
+    /// Do not prompt for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    /// Volume name
+    volume: String,
+}
+
+/// Shows the age of a volume's standby copy, promotes it, and waits until its services run there.
+pub(crate) async fn run(client: &Client, args: PromoteArgs) -> Result<(), CliError> {
+    let name = args.volume.strip_suffix(COPY_SUFFIX).unwrap_or(&args.volume);
+    let path = format!("/shoal/volumes/{}/promote", escape(name));
+    let planned: Promotion = client.post(&path, &json!({"DryRun": true, "Force": args.force})).await?;
+    print(&printable(&format!(
+        "The copy of {} on {} is {} old ({}). It lacks what {} has written since.\n",
+        planned.volumes.join(", "),
+        planned.to,
+        age_text(planned.age_seconds),
+        planned.copied_at.get(..19).unwrap_or_default().replace('T', " ") + " UTC",
+        planned.from,
+    )))?;
+    if args.dry_run {
+        return Ok(());
+    }
+    if !args.yes && !confirm("Promote it?")? {
+        return Err(CliError::Failed("volume promote has been cancelled".to_owned()));
+    }
+    let promoted: Promotion = client.post(&path, &json!({"Force": args.force, "ToID": planned.to_id})).await?;
+    for name in promoted.services.iter().filter(|_| !args.detach) {
+        let service: Service = client.get(&format!("/services/{}", escape(name))).await?;
+        wait_for_replan(client, &service.id, &promoted.to_id).await?;
+        if !service.spec.mode.is_job() {
+            progress::wait(client, &service.id, name, Intent::Update, args.quiet).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Waits until a service wants no task on another node. Before that, it may look as if it had converged.
+async fn wait_for_replan(client: &Client, service: &str, node: &str) -> Result<(), CliError> {
+    let path = format!("/tasks?filters={}", escape(&json!({"service": [service]}).to_string()));
+    let is_left = |task: &Task| task.desired_state <= TaskState::Running && !["", node].contains(&&*task.node_id);
+    let began = Instant::now();
+    while client.get::<Vec<Task>>(&path).await?.iter().any(is_left) {
+        if began.elapsed() > REPLAN_TIMEOUT {
+            return Err(CliError::Failed("the copy is promoted, but no task has moved: see 'shoal status'".to_owned()));
+        }
+        tokio::time::sleep(REPLAN_POLL).await;
+    }
+    Ok(())
+}

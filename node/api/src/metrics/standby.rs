@@ -1,0 +1,34 @@
+//! Metrics of the cluster's standby copies, as this node knows them.
+
+use std::fmt;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::gauge::ConstGauge;
+use shoal_protocol::docker_api::StandbyStatus;
+
+/// The copies at the last scrape. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub(super) struct StandbyMetrics(pub(super) Arc<Mutex<Vec<StandbyStatus>>>);
+
+impl Collector for StandbyMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let copies = self.0.lock();
+        let mut gauge = |name: &str, help: &str, value: fn(&StandbyStatus) -> f64| {
+            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            copies.iter().try_for_each(|copy| {
+                ConstGauge::new(value(copy)).encode(family.encode_family(&[("volume", copy.volume.clone())])?)
+            })
+        };
+        gauge("shoal_standby_age_seconds", "Age of a volume's standby copy; infinite if it has none yet", |copy| {
+            copy.age_seconds.map_or(f64::INFINITY, |seconds| seconds as f64)
+        })?;
+        gauge("shoal_standby_pause_seconds", "Time for which writers were frozen for the last copy", |copy| {
+            copy.pause_ms as f64 / 1000.0
+        })?;
+        gauge("shoal_standby_sent_bytes", "Bytes that were sent for the last copy", |copy| copy.sent_bytes as f64)
+    }
+}

@@ -1,0 +1,144 @@
+//! Turns copies into volumes, sets volumes aside, and removes copies.
+//!
+//! Files change their volume by one atomic exchange of two `_data` directories, of which one is empty. So a promotion
+//! takes the same time at any size, and no crash finds the files in neither place.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use shoal_images::fs::remove_tree;
+use shoal_protocol::spec::mount::VOLUME_NAME_CHARS_MAX;
+use shoal_protocol::volume::{Identity, LABEL_SET_ASIDE};
+
+use super::marker::{self, Marker, home};
+use super::{blocking, copy_name, journal};
+use crate::driver::volumes::{VolumeRemoval, VolumeSettings};
+use crate::moves::{MoveError, Moves, NO_PEER, Record, Stage, block_in_place};
+
+impl Moves {
+    /// Gives a volume an identity, unless it has one.
+    pub(super) async fn identify(&self, name: &str) -> Result<(), MoveError> {
+        let data = self.find(name).await?.path;
+        let marker = Marker::of_volume(Identity { id: rand::random(), generation: 1 });
+        blocking(move || if marker::read(&data)?.identity.is_none() { marker::write(&data, marker) } else { Ok(()) })
+            .await
+    }
+
+    /// Turns the copy of a volume into the volume.
+    pub(super) async fn promote(&self, name: &String, identity: Identity) -> Result<(), MoveError> {
+        self.check_unused(&copy_name(name)).await?;
+        self.apply_journals([name].into_iter()).await?;
+        let _clearing = self.clearing.lock().await;
+        self.reuse_emptied(&[name.clone()].into());
+        if self.hidden().contains(name) {
+            let text = "a move of the volume is undecided: start its other node, or remove that from the cluster";
+            return Err(MoveError::Failed(text.to_owned()));
+        }
+        let _markers = self.standby.markers.lock().await;
+        let copy = self.path_of(&copy_name(name)).await?;
+        let copy = copy.filter(|copy| marker::read(copy).is_ok_and(|marker| marker.copy.is_some()));
+        let copy = copy.ok_or_else(|| MoveError::Failed("the copy was removed".to_owned()))?;
+        self.volumes.create_volume(name, &VolumeSettings::default()).await?;
+        let data = self.find(name).await?.path;
+        self.move_files_aside(name, name, &data).await?;
+        blocking(move || {
+            let promoting = Some((fs::metadata(&copy)?.ino(), identity));
+            marker::write(&data, Marker { promoting, ..Marker::default() })?;
+            exchange(&copy, &data)?;
+            complete(&data, Some(&copy))
+        })
+        .await?;
+        self.lock().failed.remove(name); // the primary may have died during a move to this node
+        tracing::info!(volume = name, generation = identity.generation, "the standby copy of a volume was promoted");
+        Ok(())
+    }
+
+    /// Gives the files of a superseded volume another name.
+    pub(super) async fn set_aside(&self, name: &str) -> Result<(), MoveError> {
+        let _markers = self.standby.markers.lock().await;
+        let data = self.find(name).await?.path;
+        self.move_files_aside(name, name, &data).await?;
+        // Ended containers may still refer to the empty volume. This record hides it, and never removes a file.
+        let ticket = format!("{:032x}", rand::random::<u128>());
+        self.lock().emptied.insert(ticket.clone(), false);
+        Ok(self.store_record(&ticket, Record { is_emptied: true, ..Record::new(name, NO_PEER, Stage::Obsolete) })?)
+    }
+
+    /// Turns a copy into a volume of another name.
+    pub(super) async fn set_copy_aside(&self, name: &String) -> Result<(), MoveError> {
+        self.apply_journals([name].into_iter()).await?;
+        let _markers = self.standby.markers.lock().await;
+        let copy = copy_name(name);
+        let Some(data) = self.path_of(&copy).await? else { return Ok(()) };
+        self.move_files_aside(&copy, name, &data).await
+    }
+
+    /// Leaves `volume` without files and marker. Its files, if it has any, become the volume `NAME.aside-N`.
+    async fn move_files_aside(&self, volume: &str, name: &str, data: &Path) -> Result<(), MoveError> {
+        self.check_unused(volume).await?;
+        if fs::read_dir(data)?.next().is_some() {
+            let leaving = Some(fs::metadata(data)?.ino());
+            block_in_place(|| marker::write(data, Marker { leaving, ..marker::read(data)? }))?;
+            let taken = self.volumes.volumes(false).await?;
+            let stem = &name[..name.floor_char_boundary(VOLUME_NAME_CHARS_MAX - ".aside-1000000".len())];
+            let mut names = (1..=taken.len() + 1).map(|number| format!("{stem}.aside-{number}"));
+            let aside = names.find(|aside| taken.iter().all(|volume| volume.name != *aside));
+            let aside = aside.expect("there are more names than volumes");
+            let labels = [(LABEL_SET_ASIDE.to_owned(), name.to_owned())].into();
+            let settings = VolumeSettings { labels, ..VolumeSettings::default() };
+            let target = self.volumes.create_volume(&aside, &settings).await?.path;
+            if let Err(error) = block_in_place(|| exchange(data, &target)) {
+                // Otherwise each retry would leave an empty volume.
+                if fs::read_dir(&target)?.next().is_none() {
+                    self.volumes.remove_volume(&aside).await?;
+                }
+                return Err(error.into());
+            }
+            tracing::warn!(volume = name, aside, "a superseded volume was set aside; remove it once it is not needed");
+        }
+        Ok(block_in_place(|| marker::remove(data))?)
+    }
+
+    /// Makes the copy of a volume invalid, so that its files are removed or copied again.
+    pub(in crate::moves) async fn invalidate_copy(&self, name: &str) -> Result<VolumeRemoval, MoveError> {
+        let _markers = self.standby.markers.lock().await;
+        let copy = copy_name(name);
+        let Some(data) = self.path_of(&copy).await? else { return Ok(VolumeRemoval::Missing) };
+        self.check_unused(&copy).await?;
+        // Without its directory, a round that is under way cannot be committed.
+        blocking(move || marker::remove(&data).and_then(|()| journal::abort(&data))).await?;
+        Ok(VolumeRemoval::Removed)
+    }
+
+    /// Removes the copy of a volume. Its empty volume remains while ended containers refer to it.
+    pub(super) async fn remove_copy(&self, name: &str) -> Result<(), MoveError> {
+        self.invalidate_copy(name).await?;
+        let copy = copy_name(name);
+        let Some(data) = self.path_of(&copy).await? else { return Ok(()) };
+        blocking(move || {
+            journal::clear(&data)?;
+            fs::read_dir(&data)?.try_for_each(|child| remove_tree(&child?.path()))
+        })
+        .await?;
+        Ok(self.volumes.remove_volume(&copy).await.map(drop)?)
+    }
+}
+
+/// Completes a promotion if its directories were exchanged. The marker of the copy would vouch for an empty directory.
+pub(super) fn complete(data: &Path, copy: Option<&Path>) -> io::Result<()> {
+    match marker::read(data)?.promoting {
+        Some((inode, identity)) if fs::metadata(data)?.ino() == inode => {
+            copy.map_or(Ok(()), marker::remove)?;
+            marker::write(data, Marker::of_volume(identity))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+pub(super) fn exchange(one: &Path, other: &Path) -> io::Result<()> {
+    renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?;
+    [one, other].into_iter().try_for_each(|data| File::open(home(data)?)?.sync_all())
+}

@@ -1,0 +1,174 @@
+//! Runs the steps of the plan, at most one at a time for each volume, and reports what this node has.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use shoal_control::backoff;
+use shoal_control::standby::plan::{Inventory, Step};
+use shoal_control::task::lifecycle::ellipsize;
+use shoal_protocol::volume::{ERROR_BYTES_MAX, STANDBY_VOLUMES_MAX, VolumeReports};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use super::{blocking, journal, marker, original_of, promotion};
+use crate::driver::volumes::VolumeInfo;
+use crate::moves::{MoveError, Moves, REFRESH_INTERVAL};
+
+/// Backoff for a step that is still due after it has run. It doubles up to [`REFRESH_INTERVAL`].
+const RETRY_MIN: Duration = Duration::from_millis(100);
+
+/// Interval of checks whether a step that was told to stop has ended.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A step that was started.
+struct Job {
+    step: Step,
+    stop: CancellationToken,
+    task: JoinHandle<()>,
+    retries: u32,
+    retry_at: Instant,
+}
+
+impl Moves {
+    /// Starts to carry out the plans for standby copies. Returns a receiver of the node's reports, which begins with
+    /// those from before a restart, and stays so if `moves` is `None`.
+    pub fn watch_standby(moves: Option<&Arc<Self>>, reported: VolumeReports) -> watch::Receiver<VolumeReports> {
+        let (sender, receiver) = watch::channel(reported);
+        if let Some(moves) = moves.cloned() {
+            tokio::spawn(async move { moves.shutdown.run_until_cancelled(moves.work(sender)).await });
+        }
+        receiver
+    }
+
+    async fn work(self: &Arc<Self>, reports: watch::Sender<VolumeReports>) {
+        let mut changes = self.changed.subscribe();
+        let mut jobs = Vec::new();
+        loop {
+            let mut wake = Instant::now() + REFRESH_INTERVAL;
+            // Before the inventory, which then shows all that these jobs did.
+            let ended: Vec<Job> = jobs.extract_if(.., |job: &mut Job| job.task.is_finished()).collect();
+            match (self.standby_plan(), self.inventory().await) {
+                (Some(plan), Ok(inventory)) => {
+                    let steps = plan.steps(&inventory);
+                    let current = self.reports(&inventory, &steps, |name| {
+                        plan.records.contains_key(name) || plan.policy(name).is_some()
+                    });
+                    reports.send_if_modified(|last| std::mem::replace(last, current.clone()) != current);
+                    wake = self.start_jobs(steps, &mut jobs, ended).map_or(wake, |due| due.min(wake));
+                }
+                (None, Ok(_)) => {}
+                (_, Err(error)) => tracing::debug!(%error, "failed to list the standby copies of this node"),
+            }
+            let _ = tokio::time::timeout_at(wake.into(), changes.changed()).await;
+        }
+    }
+
+    /// Stops the jobs that are no longer due, and starts those that are. Returns when to look again.
+    fn start_jobs(self: &Arc<Self>, steps: Vec<Step>, jobs: &mut Vec<Job>, mut ended: Vec<Job>) -> Option<Instant> {
+        let now = Instant::now();
+        jobs.iter().filter(|job| !steps.contains(&job.step)).for_each(|job| job.stop.cancel());
+        let mut wakes = Vec::new();
+        for step in steps {
+            let names = step.volumes();
+            if let Some(busy) = jobs.iter().find(|job| job.step.volumes().iter().any(|name| names.contains(name))) {
+                wakes.extend(busy.stop.is_cancelled().then_some(now + STOP_POLL_INTERVAL));
+                continue;
+            }
+            match ended.iter().position(|job| job.step == step).map(|index| ended.swap_remove(index)) {
+                Some(job) if now < job.retry_at => {
+                    wakes.push(job.retry_at);
+                    jobs.push(job);
+                }
+                before => jobs.push(self.spawn_job(step, before.map_or(0, |job| job.retries.saturating_add(1)))),
+            }
+        }
+        wakes.into_iter().min()
+    }
+
+    fn spawn_job(self: &Arc<Self>, step: Step, retries: u32) -> Job {
+        let stop = self.shutdown.child_token();
+        let task = tokio::spawn(self.clone().run_step(step.clone(), stop.clone()));
+        let retry_at = Instant::now() + backoff::exponential(RETRY_MIN, REFRESH_INTERVAL, retries);
+        Job { step, stop, task, retries, retry_at }
+    }
+
+    async fn run_step(self: Arc<Self>, step: Step, stop: CancellationToken) {
+        let result = match &step {
+            Step::Identify(name) => self.identify(name).await,
+            Step::SetAside(name) => self.set_aside(name).await,
+            Step::Promote(name, identity) => self.promote(name, *identity).await,
+            Step::RemoveCopy(name) => self.remove_copy(name).await,
+            Step::SetCopyAside(name) => self.set_copy_aside(name).await,
+            Step::Replicate(replication) => {
+                self.replicate(replication, &stop).await;
+                Ok(())
+            }
+        };
+        stop.cancel(); // the worker may wake before this task has ended
+        self.record_outcome(step.volumes().into_iter(), result);
+    }
+
+    /// Notes the result of a step or a round for the next report.
+    pub(super) fn record_outcome<'a>(&self, names: impl Iterator<Item = &'a String>, result: Result<(), MoveError>) {
+        let error = result.err().map(|error| ellipsize(&error.to_string(), ERROR_BYTES_MAX));
+        let mut errors = self.standby.errors.lock();
+        for volume in names {
+            let Some(error) = &error else {
+                errors.remove(volume);
+                continue;
+            };
+            if errors.insert(volume.clone(), error.clone()).as_ref() != Some(error) {
+                tracing::warn!(volume, error, "failed to update or promote a standby copy; will be retried");
+            }
+        }
+        self.refresh();
+    }
+
+    fn reports(&self, inventory: &Inventory, steps: &[Step], is_wanted: impl Fn(&String) -> bool) -> VolumeReports {
+        let mut reports = VolumeReports::new();
+        for (name, identity) in inventory.volumes.iter().filter(|(_, identity)| identity.is_some()) {
+            reports.entry(name.clone()).or_default().identity = *identity;
+        }
+        for (name, copy) in inventory.copies.iter().filter(|(_, copy)| copy.is_some()) {
+            reports.entry(name.clone()).or_default().copy = *copy;
+        }
+        let mut errors = self.standby.errors.lock();
+        errors.retain(|name, _| steps.iter().any(|step| step.volumes().contains(&name)));
+        for (name, error) in &*errors {
+            reports.entry(name.clone()).or_default().error.clone_from(error);
+        }
+        // Records of volumes that had a standby come on top of those that have one.
+        reports.into_iter().filter(|(name, _)| is_wanted(name)).take(STANDBY_VOLUMES_MAX * 3 / 2).collect()
+    }
+
+    /// Completes the commits and promotions that were interrupted, and returns what the disk has then.
+    pub(super) async fn inventory(&self) -> Result<Inventory, MoveError> {
+        let _markers = self.standby.markers.lock().await;
+        // A move may begin or end meanwhile.
+        let mut hidden = self.hidden();
+        let volumes = self.volumes.volumes(false).await?;
+        let mut inventory = blocking(move || recover_and_read(&volumes)).await?;
+        hidden.extend(self.hidden());
+        inventory.volumes.retain(|name, _| !hidden.contains(name));
+        Ok(inventory)
+    }
+}
+
+fn recover_and_read(volumes: &[VolumeInfo]) -> io::Result<Inventory> {
+    let copies: BTreeMap<&String, &Path> =
+        volumes.iter().filter_map(|volume| Some((original_of(volume)?, &*volume.path))).collect();
+    journal::recover(&Vec::from_iter(copies.values().copied()))?;
+    let mut inventory = Inventory::default();
+    for volume in volumes.iter().filter(|volume| original_of(volume).is_none() && volume.settings.options.is_empty()) {
+        promotion::complete(&volume.path, copies.get(&volume.name).copied())?;
+        inventory.volumes.insert(volume.name.clone(), marker::read(&volume.path)?.identity);
+    }
+    for (name, data) in copies {
+        inventory.copies.insert(name.clone(), marker::read(data)?.copy);
+    }
+    Ok(inventory)
+}

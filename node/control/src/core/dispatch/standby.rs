@@ -1,0 +1,30 @@
+//! Passes the decisions about standby copies on to the shell and to the catalog.
+
+use shoal_protocol::Now;
+use shoal_protocol::lease::LeaseId;
+
+use crate::core::Control;
+use crate::core::event::Action;
+
+impl Control {
+    /// Updates the shell's plan, and requests the changes of records that are due. Returns whether there are any.
+    ///
+    /// This runs before the agent, so that the shell checks a task's volumes against the records that led to the task.
+    pub(super) fn run_standby(&mut self, now: Now) -> bool {
+        // The records on this node's disk may be from before a promotion.
+        if !self.catch_up.is_synced() || self.strays.is_undecided() {
+            return false;
+        }
+        let store = self.replica.store();
+        if let Some(plan) = self.standby.update_plan(store, self.me) {
+            self.outbox.push(Action::Standby(Box::new(plan)));
+        }
+        if self.leadership.writable_epoch(LeaseId::CATALOG, store, now.time).is_none() {
+            return false;
+        }
+        let writes = self.standby.review(store, &self.nodes, now);
+        let has_writes = !writes.is_empty();
+        writes.into_iter().for_each(|write| self.requests.add_internal(write, now.time));
+        has_writes
+    }
+}

@@ -1,0 +1,102 @@
+//! Finds standby copies that are late, and data that have no second copy.
+
+use std::collections::BTreeSet;
+
+use shoal_protocol::docker_api::{StandbyStatus, age_text};
+use shoal_protocol::volume::{StandbyCopy, VolumeRecord};
+use shoal_protocol::{Level, WallTime};
+
+use super::{Facts, Group, copy_on, holders, outage, report};
+use crate::findings::Findings;
+use crate::store::Store;
+
+/// Upper bound on the volumes that one note names.
+const LISTED_MAX: usize = 20;
+
+/// Returns the state of each volume with a standby, and adds what is wrong to `findings`.
+pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<StandbyStatus> {
+    let store = facts.store;
+    let mut all = Vec::new();
+    for group in Group::all(store) {
+        for name in group.volumes.iter().filter(|name| store.volume(name).is_none()) {
+            if holders(store, name).count() > 1 {
+                let text = format!("volume {name} has no standby copy: several nodes have a volume of that name");
+                findings.problem(format!("standby/{name}"), format!("{text}; choose one with 'shoal service move'"));
+            }
+        }
+        for record in group.records(store) {
+            let copies = store.listed().filter_map(|node| Some((node, copy_on(store, node, record)?)));
+            let (node, copy) = copies.max_by_key(|(_, copy)| (copy.identity.generation, copy.taken)).unzip();
+            let problem = outage(facts, record).or_else(|| lateness(facts, &group, record, copy, now));
+            if let Some(problem) = &problem {
+                findings.problem(format!("standby/{}", record.name), problem);
+            }
+            all.push(StandbyStatus {
+                volume: record.name.clone(),
+                services: group.service_names(),
+                generation: record.identity.generation,
+                primary: store.hostname_or_id(record.primary),
+                node: node.or(record.standby).map(|node| store.hostname_or_id(node)).unwrap_or_default(),
+                copied_at: copy.map(|copy| copy.taken.to_string()).unwrap_or_default(),
+                age_seconds: copy.map(|copy| now.since(copy.taken).as_secs()),
+                pause_ms: copy.map_or(0, |copy| copy.pause_ms),
+                sent_bytes: copy.map_or(0, |copy| copy.sent_bytes),
+                error: failure(facts, record).unwrap_or_default(),
+                problem: problem.unwrap_or_default(),
+            });
+        }
+    }
+    all.sort_by(|one, other| one.volume.cmp(&other.volume));
+    findings.notes.extend(single_copy_note(store));
+    all
+}
+
+/// Returns the reason why a volume's copy is not being updated.
+fn failure(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
+    let node = record.standby?;
+    let hostname = facts.store.hostname_or_id(node);
+    if facts.is_down(node) {
+        return Some(format!("node {hostname} is down"));
+    }
+    let error = &report(facts.store, node, &record.name)?.error;
+    (!error.is_empty()).then(|| format!("the last round to node {hostname} failed: {error}"))
+}
+
+fn lateness(
+    facts: Facts<'_>,
+    group: &Group<'_>,
+    record: &VolumeRecord,
+    copy: Option<StandbyCopy>,
+    now: WallTime,
+) -> Option<String> {
+    let name = &record.name;
+    let failure = failure(facts, record);
+    // The first round takes as long as the volume is large, so only its failure is a problem.
+    let Some(copy) = copy else { return Some(format!("volume {name} has no standby copy: {}", failure?)) };
+    let age = now.since(copy.taken);
+    (age > group.policy.late_after()).then(|| {
+        let cause =
+            failure.as_deref().unwrap_or("a round is still under way; raise --standby or shoal.standby.max-rate");
+        format!("the standby copy of volume {name} is {} old: {cause}", age_text(age.as_secs()))
+    })
+}
+
+/// Names the volumes that services write, and that the loss of one machine would destroy.
+fn single_copy_note(store: &Store) -> Option<String> {
+    let has_second = |name: &str| {
+        let Some(record) = store.volume(name) else { return false };
+        store.listed().any(|node| node != record.primary && copy_on(store, node, record).is_some())
+    };
+    let specs = store.services().map(|(_, _, spec)| spec).filter(|spec| spec.shares_volumes());
+    let written = specs.flat_map(|spec| spec.common_mounts()).filter(|mount| !mount.read_only);
+    let names: BTreeSet<&str> = written.map(|mount| mount.source.as_str()).filter(|name| !has_second(name)).collect();
+    let more = names.len().saturating_sub(LISTED_MAX);
+    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+    let names = Vec::from_iter(names.into_iter().take(LISTED_MAX)).join(", ");
+    (!names.is_empty() && store.level() >= Level::STANDBY).then(|| {
+        format!(
+            "these volumes have no copy on a second node: {names}{more}; that takes 'shoal service update --standby \
+             1m', and another node that could run the service"
+        )
+    })
+}

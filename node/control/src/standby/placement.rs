@@ -1,0 +1,92 @@
+//! Pins the tasks that mount a volume with a standby to its primary, and those that mount a copy to the standby.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::spec::mount::COPY_SUFFIX;
+use shoal_protocol::volume::VolumeRecord;
+use shoal_protocol::{NodeId, ServiceId};
+
+use super::{Facts, Liveness, copy_on, holders, is_being_promoted, move_destination, outage, records_of};
+use crate::scheduler::Cluster;
+use crate::store::Store;
+
+/// Where the tasks of one service may run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pin {
+    /// The node for new tasks, or the reason why they have to wait.
+    pub node: Result<NodeId, String>,
+    /// By the source of a mount, the nodes on which tasks with that mount may stay.
+    pub allowed: BTreeMap<String, BTreeSet<NodeId>>,
+}
+
+impl Pin {
+    /// Returns the pin of a service; `None` if it mounts neither a volume with a record nor a copy.
+    pub fn find(service: ServiceId, store: &Store, cluster: &Cluster) -> Option<Self> {
+        // Placement does not depend on how long a node has been down.
+        let liveness = |id| match cluster.nodes.get(&id) {
+            Some(node) if node.ready => Liveness::Up,
+            Some(node) if !node.failed => Liveness::Unknown,
+            Some(_) | None => Liveness::Down(Duration::ZERO),
+        };
+        let facts = Facts { store, liveness: &liveness };
+        let spec = store.service_spec(service)?;
+        let mut nodes = Vec::new();
+        let mut allowed = BTreeMap::new();
+        for record in records_of(store, service, spec) {
+            let destination = move_destination(store, record).filter(|_| facts.is_up(record.primary));
+            nodes.push(outage(facts, record).map_or(Ok(destination.unwrap_or(record.primary)), Err));
+            allowed.insert(record.name.clone(), destination.into_iter().chain(owners(store, record)).collect());
+        }
+        for name in spec.mounted_copies() {
+            nodes.push(node_with_copy(store, name));
+            // A promotion waits for the readers of its copy.
+            if store.volume(name).is_some_and(|record| is_being_promoted(store, record)) {
+                allowed.insert(format!("{name}{COPY_SUFFIX}"), BTreeSet::new());
+            }
+        }
+        let node = nodes.into_iter().reduce(|one, other| match (one?, other?) {
+            (one, other) if one == other => Ok(one),
+            (one, other) => Err(format!(
+                "its volumes or their copies are on several nodes: {}, {}",
+                store.hostname_or_id(one),
+                store.hostname_or_id(other)
+            )),
+        })?;
+        Some(Self { node: node.and_then(|node| check_other_volumes(store, spec, node)), allowed })
+    }
+}
+
+/// Returns the primary, and a node to which the volume was moved if the record has yet to follow.
+fn owners<'a>(store: &'a Store, record: &'a VolumeRecord) -> impl Iterator<Item = NodeId> + 'a {
+    let identity = move |node: NodeId| super::report(store, node, &record.name)?.identity;
+    store.listed().filter(move |node| identity(*node) == Some(record.identity.next())).chain([record.primary])
+}
+
+fn node_with_copy(store: &Store, name: &str) -> Result<NodeId, String> {
+    let Some((record, node)) = store.volume(name).and_then(|record| Some((record, record.standby?))) else {
+        return Err(format!("waiting for a standby copy of volume {name}; a service that mounts it needs --standby"));
+    };
+    if copy_on(store, node, record).is_none() || is_being_promoted(store, record) {
+        return Err(format!("waiting for the first copy of volume {name} on node {}", store.hostname_or_id(node)));
+    }
+    Ok(node)
+}
+
+/// Fails if a task on `node` would get an empty volume in the place of one without a standby.
+fn check_other_volumes(store: &Store, spec: &ServiceSpec, node: NodeId) -> Result<NodeId, String> {
+    let mounts = spec.common_mounts().filter(|mount| spec.shares_volumes() && store.volume(&mount.source).is_none());
+    for name in mounts.map(|mount| &mount.source) {
+        let destination = |holder: NodeId| *store.node_status(holder)?.volumes.get(name)?;
+        let is_there = holders(store, name).any(|holder| destination(holder).unwrap_or(holder) == node);
+        if let Some(holder) = holders(store, name).next().filter(|_| !is_there) {
+            return Err(format!(
+                "it has to run on node {}, but its volume {name} is on {}; move that, or create it there",
+                store.hostname_or_id(node),
+                store.hostname_or_id(holder)
+            ));
+        }
+    }
+    Ok(node)
+}

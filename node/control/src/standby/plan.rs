@@ -1,0 +1,161 @@
+//! Decides what one node does with its volumes and standby copies.
+//!
+//! No step removes a volume. A whole copy is removed only if another node has a current one, or none is wanted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_protocol::spec::standby::StandbyPolicy;
+use shoal_protocol::volume::{Identity, StandbyCopy, VolumeRecord};
+use shoal_protocol::{NodeId, ServiceId};
+
+use super::{Group, copy_on, is_on_primary, records_of};
+use crate::store::Store;
+
+/// What the replicated state says about volumes with a standby.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Plan {
+    /// This node.
+    pub me: NodeId,
+    /// All records, by the name of the volume.
+    pub records: BTreeMap<String, VolumeRecord>,
+    /// The volumes that are copied together, with their policy.
+    pub groups: Vec<(BTreeSet<String>, StandbyPolicy)>,
+    /// By service, the volumes that it may only use as their records say.
+    pub bound: BTreeMap<ServiceId, BTreeSet<String>>,
+    /// The volumes of which this node need not keep a copy.
+    pub released: BTreeSet<String>,
+}
+
+/// What a node's disk has, by the name of the volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Inventory {
+    /// The volumes, each with its identity if it has one.
+    pub volumes: BTreeMap<String, Option<Identity>>,
+    /// The standby copies; `None` for one whose first round has not ended.
+    pub copies: BTreeMap<String, Option<StandbyCopy>>,
+}
+
+/// A piece of work for a node. It may be interrupted and repeated.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Step {
+    /// Give a volume an identity.
+    Identify(String),
+    /// Give a superseded volume another name, once no container uses it.
+    SetAside(String),
+    /// Turn a copy into the volume with this identity. A volume of that name is set aside first.
+    Promote(String, Identity),
+    /// Remove a copy.
+    RemoveCopy(String),
+    /// Turn a copy that no record accounts for into a volume of another name: it may be the last of its data.
+    SetCopyAside(String),
+    /// Keep copies of a group up to date.
+    Replicate(Replication),
+}
+
+/// A group of volumes that this node copies.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Replication {
+    /// The node that has the volumes, which may be this one.
+    pub primary: NodeId,
+    /// The volumes, with the identity that they must have.
+    pub volumes: BTreeMap<String, Identity>,
+    /// The interval and the limits of rounds.
+    pub policy: StandbyPolicy,
+}
+
+impl Step {
+    /// Returns the names of the volumes that the step is about.
+    pub fn volumes(&self) -> Vec<&String> {
+        match self {
+            Self::Identify(name)
+            | Self::SetAside(name)
+            | Self::Promote(name, _)
+            | Self::RemoveCopy(name)
+            | Self::SetCopyAside(name) => vec![name],
+            Self::Replicate(replication) => replication.volumes.keys().collect(),
+        }
+    }
+}
+
+impl Plan {
+    /// Extracts the plan of node `me`.
+    pub fn new(store: &Store, me: NodeId) -> Self {
+        let records: BTreeMap<_, _> = store.volumes().map(|record| (record.name.clone(), record.clone())).collect();
+        let names = |group: Group<'_>| (group.volumes.into_iter().map(str::to_owned).collect(), group.policy);
+        let mut bound: BTreeMap<ServiceId, BTreeSet<String>> = BTreeMap::new();
+        for (service, _, spec) in store.services().take_while(|_| !records.is_empty()) {
+            for record in records_of(store, service, spec) {
+                bound.entry(service).or_default().insert(record.name.clone());
+            }
+        }
+        let is_released = |record: &&VolumeRecord| {
+            let is_current = |node| copy_on(store, node, record).is_some_and(|copy| copy.identity == record.identity);
+            is_on_primary(store, record) && record.standby.is_none_or(|node| node != me && is_current(node))
+        };
+        let released = store.volumes().filter(is_released).map(|record| record.name.clone()).collect();
+        Self { me, records, groups: Group::all(store).into_iter().map(names).collect(), bound, released }
+    }
+
+    /// Returns the policy of a volume; `None` if no service wants a standby for it.
+    pub fn policy(&self, name: &str) -> Option<StandbyPolicy> {
+        self.groups.iter().find(|(volumes, _)| volumes.contains(name)).map(|(_, policy)| *policy)
+    }
+
+    /// Returns true if this node's volume with this identity is the data.
+    pub fn is_primary(&self, name: &str, identity: Option<Identity>) -> bool {
+        self.records.get(name).is_some_and(|record| record.primary == self.me && Some(record.identity) == identity)
+    }
+
+    /// Returns true if a task of a service may start with this node's volume, which has this identity or none.
+    pub fn admits(&self, service: ServiceId, name: &str, identity: Option<Identity>) -> bool {
+        self.is_primary(name, identity) || !self.bound.get(&service).is_some_and(|volumes| volumes.contains(name))
+    }
+
+    /// Returns the steps that are due. No two of them are about the same volume.
+    pub fn steps(&self, disk: &Inventory) -> Vec<Step> {
+        let names: BTreeSet<&String> = disk.volumes.keys().chain(disk.copies.keys()).collect();
+        let step = |name: &String| self.volume_step(name, disk).or_else(|| self.copy_step(name, disk));
+        let mut steps: Vec<Step> = names.into_iter().filter_map(step).collect();
+        for (volumes, policy) in &self.groups {
+            let records: Vec<&VolumeRecord> = volumes.iter().filter_map(|name| self.records.get(name)).collect();
+            let Some(primary) = records.first().map(|record| record.primary) else { continue };
+            let is_mine = records.iter().all(|record| record.primary == primary && record.standby == Some(self.me));
+            if is_mine && !steps.iter().flat_map(Step::volumes).any(|name| volumes.contains(name)) {
+                let volumes = records.iter().map(|record| (record.name.clone(), record.identity)).collect();
+                steps.push(Step::Replicate(Replication { primary, volumes, policy: *policy }));
+            }
+        }
+        steps
+    }
+
+    fn volume_step(&self, name: &str, disk: &Inventory) -> Option<Step> {
+        let volume = disk.volumes.get(name).copied();
+        let Some(record) = self.records.get(name) else {
+            return (volume == Some(None) && self.policy(name).is_some()).then(|| Step::Identify(name.to_owned()));
+        };
+        let current = record.identity;
+        let own = volume.flatten().filter(|own| own.id == current.id);
+        // A later generation has just been moved here, and the record will follow.
+        if self.is_primary(name, own) || own.is_some_and(|own| own.generation > current.generation) {
+            return None;
+        }
+        let copy = disk.copies.get(name).copied().flatten().map(|copy| copy.identity);
+        let has_ancestor = copy.is_some_and(|copy| copy.id == current.id && copy.generation < current.generation);
+        if record.primary == self.me && record.promoted_from.is_some() && has_ancestor {
+            return Some(Step::Promote(name.to_owned(), current));
+        }
+        own.filter(|own| own.generation < current.generation).map(|_| Step::SetAside(name.to_owned()))
+    }
+
+    fn copy_step(&self, name: &str, disk: &Inventory) -> Option<Step> {
+        let record = self.records.get(name);
+        let is_obsolete = match *disk.copies.get(name)? {
+            Some(copy) if record.is_none_or(|record| record.identity.id != copy.identity.id) => {
+                return Some(Step::SetCopyAside(name.to_owned()));
+            }
+            Some(_) => self.released.contains(name),
+            None => record.is_none_or(|record| record.standby != Some(self.me)),
+        };
+        is_obsolete.then(|| Step::RemoveCopy(name.to_owned()))
+    }
+}

@@ -1,0 +1,155 @@
+//! Labels of a service that keep a standby copy of its volumes on another node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use super::error::{SpecError, invalid};
+use super::node_loss::has_policy;
+use super::{OnNodeLoss, ServiceSpec};
+use crate::units::{Bytes, Nanos};
+
+/// Label for the interval between two copies, such as `1m`.
+pub const STANDBY: &str = "shoal.standby";
+
+/// Label for the longest time for which a round may freeze the writers, such as `3s`.
+pub const MAX_PAUSE: &str = "shoal.standby.max-pause";
+
+/// Label for the bytes that a round may send each second, such as `5m`.
+pub const MAX_RATE: &str = "shoal.standby.max-rate";
+
+const INTERVALS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(7 * 86_400);
+const PAUSES: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(60);
+const MAX_PAUSE_DEFAULT: Duration = Duration::from_secs(1);
+
+/// About a quarter of a gigabit link, in bytes a second.
+const MAX_RATE_DEFAULT: u64 = 32 << 20;
+
+/// At a lower rate the standby would time out between two frames.
+const MAX_RATE_MIN: u64 = 64 << 10;
+
+/// Time for a round itself, before its copy counts as late.
+const ROUND_ALLOWANCE: Duration = Duration::from_secs(30);
+
+/// How a standby copy is kept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StandbyPolicy {
+    /// Time from the start of one round to the next.
+    pub interval: Duration,
+    /// Upper bound on the time for which writers are frozen.
+    pub max_pause: Duration,
+    /// Upper bound on the bytes sent each second.
+    pub max_rate: u64,
+}
+
+impl StandbyPolicy {
+    /// Reads the labels of a service; `None` if they ask for no standby.
+    pub fn from_labels(labels: &BTreeMap<String, String>) -> Result<Option<Self>, SpecError> {
+        let duration = |label: &str, range: RangeInclusive<Duration>, expected: &str| {
+            let Some(text) = labels.get(label) else { return Ok(None) };
+            match text.parse().map(|Nanos(nanos)| Duration::from_nanos(nanos)) {
+                Ok(duration) if range.contains(&duration) => Ok(Some(duration)),
+                Ok(_) | Err(_) => Err(SpecError::Invalid(format!("label {label}: expected a duration {expected}"))),
+            }
+        };
+        let Some(interval) = duration(STANDBY, INTERVALS, "from 1s to 168h, such as 1m")? else { return Ok(None) };
+        let max_pause = duration(MAX_PAUSE, PAUSES, "from 1ms to 1m, such as 3s")?.unwrap_or(MAX_PAUSE_DEFAULT);
+        match labels.get(MAX_RATE).map_or(Ok(Bytes(MAX_RATE_DEFAULT)), |text| text.parse()) {
+            Ok(Bytes(max_rate @ MAX_RATE_MIN..)) => Ok(Some(Self { interval, max_pause, max_rate })),
+            Ok(_) | Err(_) => {
+                Err(SpecError::Invalid(format!("label {MAX_RATE}: expected bytes a second from 64k, such as 5m")))
+            }
+        }
+    }
+
+    /// Returns the age from which a copy is late. One round may fail before that.
+    pub fn late_after(self) -> Duration {
+        self.interval * 2 + ROUND_ALLOWANCE
+    }
+
+    /// Returns the policy for volumes that two services share: the lower of each value.
+    #[must_use]
+    pub fn strictest(self, other: Self) -> Self {
+        Self {
+            interval: self.interval.min(other.interval),
+            max_pause: self.max_pause.min(other.max_pause),
+            max_rate: self.max_rate.min(other.max_rate),
+        }
+    }
+}
+
+impl ServiceSpec {
+    /// Returns the service's standby policy. Invalid labels, which an earlier version accepted, count as absent.
+    pub fn standby(&self) -> Option<StandbyPolicy> {
+        StandbyPolicy::from_labels(&self.labels).ok()?.filter(|_| self.check_standby().is_ok())
+    }
+
+    /// Returns the names of the volumes whose standby copies the service mounts.
+    pub fn mounted_copies(&self) -> BTreeSet<&str> {
+        self.task_template.container_spec.mounts.iter().filter_map(|mount| mount.copy_of()).collect()
+    }
+
+    /// Checks the labels of a standby against the rest of the spec, and the mounts of copies.
+    pub fn check_standby(&self) -> Result<(), SpecError> {
+        let copies = self.mounted_copies();
+        if !copies.is_empty() && self.tasks_at_once().is_none() {
+            return invalid("a global service cannot mount a standby copy, which only one node has");
+        }
+        if copies.iter().any(|name| name.contains("{{")) {
+            return invalid("the name of a standby copy cannot be a template");
+        }
+        let on_node_loss = OnNodeLoss::from_labels(&self.labels)?;
+        if StandbyPolicy::from_labels(&self.labels)?.is_none() {
+            return match on_node_loss {
+                OnNodeLoss::Promote(_) => invalid("--on-node-loss promote needs a copy to promote: add --standby 1m"),
+                OnNodeLoss::Reschedule(_) | OnNodeLoss::Wait | OnNodeLoss::WaitForData => Ok(()),
+            };
+        }
+        let volumes = self.task_template.container_spec.mounts.iter().filter(|mount| mount.is_local_volume()).count();
+        let reason = if volumes == 0 {
+            "the service has no named volume on a node's disk; bind mounts are not copied"
+        } else if volumes != self.common_mounts().count() {
+            "volumes with a template in their name are not copied; use a service for each"
+        } else if !self.shares_volumes() {
+            "the tasks have separate volumes on each node; use one replica, or the label shoal.volumes=shared"
+        } else if has_policy(&self.labels) && matches!(on_node_loss, OnNodeLoss::Reschedule(_)) {
+            "a rescheduled task would start without its data; use --on-node-loss wait or promote"
+        } else {
+            return Ok(());
+        };
+        invalid(format!("label {STANDBY}: {reason}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_standby_is_refused_where_it_could_not_protect_the_data() {
+        for (labels, replicas, source, want) in [
+            (json!({STANDBY: "1m"}), 1, "db", ""),
+            (json!({STANDBY: "1m", "shoal.on-node-loss": "promote", "shoal.patience": "5s"}), 0, "db", ""),
+            (json!({STANDBY: "1m", "shoal.volumes": "shared"}), 3, "db", ""),
+            (json!({STANDBY: "yes"}), 1, "db", "from 1s to 168h"),
+            (json!({STANDBY: "10ms"}), 1, "db", "from 1s to 168h"),
+            (json!({STANDBY: "1m", MAX_PAUSE: "1h"}), 1, "db", "from 1ms to 1m"),
+            (json!({STANDBY: "1m", MAX_RATE: "0"}), 1, "db", "from 64k"),
+            (json!({STANDBY: "1m"}), 1, "", "no named volume"),
+            (json!({STANDBY: "1m"}), 1, "db-{{.Task.Slot}}", "template"),
+            (json!({STANDBY: "1m"}), 2, "db", "separate volumes"),
+            (json!({STANDBY: "1m", "shoal.patience": "5s"}), 1, "db", "without its data"),
+            (json!({"shoal.on-node-loss": "promote"}), 1, "db", "add --standby"),
+        ] {
+            let container = json!({"Mounts": [{"Type": "volume", "Source": source, "Target": "/data"}]});
+            let mode = json!({"Replicated": {"Replicas": replicas}});
+            let json = json!({"Labels": labels, "Mode": mode, "TaskTemplate": {"ContainerSpec": container}});
+            let spec = ServiceSpec::read(&json.to_string()).unwrap();
+            let error = spec.check_standby().err().map(|error| error.to_string()).unwrap_or_default();
+            assert!(error.contains(want), "{json}: {error}");
+            assert_eq!(spec.standby().is_some(), want.is_empty(), "{json}");
+        }
+    }
+}

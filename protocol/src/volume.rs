@@ -1,0 +1,100 @@
+//! Volumes with a standby copy: their records in the catalog, and what nodes report of them.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use crate::id::NodeId;
+use crate::record::Key;
+use crate::time::WallTime;
+
+/// The tag of [`Key::Other`] for a [`VolumeRecord`].
+pub const VOLUME_TAG: u8 = 3;
+
+/// Upper bound on the volumes of a cluster that have a standby. A node's status has room for a report on each.
+pub const STANDBY_VOLUMES_MAX: usize = 256;
+
+/// Upper bound on [`VolumeReport::error`] in bytes.
+pub const ERROR_BYTES_MAX: usize = 400;
+
+/// Label of a volume that was set aside. Its value is the former name.
+pub const LABEL_SET_ASIDE: &str = "shoal.set-aside";
+
+impl Key {
+    /// Returns the key of a volume's record.
+    pub fn volume(name: &str) -> Key {
+        let hash = Sha256::digest(name)[..16].try_into().expect("SHA-256 has 32 bytes");
+        Key::Other { tag: VOLUME_TAG, about: u128::from_le_bytes(hash), part: 0 }
+    }
+}
+
+/// Tells a volume from others of the same name.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// Chosen at random, and shared by all copies of the data.
+    pub id: u64,
+    /// Starts at 1, and rises each time that the data are promoted or moved.
+    pub generation: u64,
+}
+
+impl Identity {
+    /// Returns the identity of the same data after a promotion or a move.
+    #[must_use]
+    pub fn next(self) -> Self {
+        Self { generation: self.generation.saturating_add(1), ..self }
+    }
+}
+
+/// Says which volume of a name is the data, and which node keeps its copy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeRecord {
+    /// Name of the volume.
+    pub name: String,
+    /// The only identity with which tasks may use the volume.
+    pub identity: Identity,
+    /// The node that has the volume, or is about to promote its copy.
+    pub primary: NodeId,
+    /// The node that keeps the copy: the primary itself if no other fits, `None` if no service wants a copy.
+    pub standby: Option<NodeId>,
+    /// The former primary if this generation began with a promotion.
+    pub promoted_from: Option<NodeId>,
+}
+
+/// A compare-and-set of a volume's record. `None` stands for no record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeChange {
+    /// The record that the caller read.
+    pub from: Option<VolumeRecord>,
+    /// The new record.
+    pub to: Option<VolumeRecord>,
+}
+
+/// A node's reports, by the name of the volume.
+pub type VolumeReports = BTreeMap<String, VolumeReport>;
+
+/// What a node has of a volume with a standby.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeReport {
+    /// The identity of the node's volume of this name; `None` if there is no such volume, or it has no identity.
+    pub identity: Option<Identity>,
+    /// The node's standby copy; `None` unless it has a whole one.
+    pub copy: Option<StandbyCopy>,
+    /// The reason why the node's last attempt to copy, promote or set aside the volume failed; empty if it did not.
+    pub error: String,
+}
+
+/// A whole, consistent copy of a volume.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StandbyCopy {
+    /// The volume from which it was taken.
+    pub identity: Identity,
+    /// Random identifier of its round. Copies of one round show their volumes at one moment.
+    pub round: u64,
+    /// The copy has all that was written before this time, by the standby's clock.
+    pub taken: WallTime,
+    /// Milliseconds for which the round froze the writers.
+    pub pause_ms: u64,
+    /// Compressed bytes that the round sent for this volume.
+    pub sent_bytes: u64,
+}

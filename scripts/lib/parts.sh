@@ -37,10 +37,11 @@ BESIDE_ENGINE='test(/^embedded::(names|firewalls)::/)'
 SEARCHES='test(/each_rule_is_needed|without_a_restarted_voters_wait/)'
 PURE='package(/^shoal-(protocol|control|identity|sim)$/)'
 # Tests that take several seconds each. They are not ignored, so plain Cargo runs them, but 'scripts/test quick' does not.
-SLOW='(package(shoal-sim) & test(/^(clocks|recovery|stars|storms|updates|writes)::/))
-  | test(/::(model|laws|faulty_disk|hostile|throughput)::|^moves::tests::|^tests::clock_skew::/)
+SLOW='(package(shoal-sim) & test(/^(clocks|recovery|standby|stars|storms|updates|writes)::/))
+  | test(/::(model|laws|faulty_disk|hostile|throughput)::|^moves::(standby::)?tests::|^tests::clock_skew::/)
   | test(/whatever_goes_wrong|addresses_spread_to_all_nodes|a_silent_peer_is_down|one_budget_limits_all/)'
 DATABASES=(databases postgresql-15 postgresql-client-15 redis-server redis-tools)
+STANDBY=(standby postgresql-15 postgresql-client-15 mariadb-server-core mariadb-client-core sqlite3)
 OLDER_RELEASE=147022e
 
 # The cluster tests of the central promises. Each is also in the part of its subject.
@@ -160,6 +161,14 @@ run_databases() {
   run_cluster
 }
 
+part standby 15 'real clusters: standby copies of three databases while nodes are killed, full disks, frozen tasks' \
+  node/containers/src/moves node/control/src/standby node/images/src/archive/pack tests/src/standby tests/stacks/database
+claims_modules standby
+run_standby() {
+  build_image "${STANDBY[@]}"
+  SHOAL_ROUNDS=${SHOAL_ROUNDS:-10} run_cluster
+}
+
 part images 15 'real clusters: registries, shared layers, pruning, and starts that fail' \
   node/images cli/src/commands/stack/build
 claims_modules build images start_failures registry image_transfer
@@ -239,6 +248,7 @@ run_docker-clusters() {
   need dockerd docker.io
   need docker-registry docker-registry
   build_image "${DATABASES[@]}"
+  build_image "${STANDBY[@]}"
   build_image prometheus
   run_cluster
 }

@@ -17,6 +17,7 @@ pub mod lab;
 pub mod load;
 pub mod released;
 pub mod shoal;
+pub mod standby;
 pub mod terminal;
 pub mod wait;
 pub mod walk;

@@ -66,6 +66,7 @@ mod slow_clients;
 mod soak;
 mod stack;
 mod standalone;
+mod standby;
 mod star;
 mod start_failures;
 mod successors;

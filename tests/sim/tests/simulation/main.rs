@@ -18,6 +18,7 @@ use shoal_sim::{outage, upgrades};
 mod clocks;
 mod managers;
 mod recovery;
+mod standby;
 mod stars;
 mod storms;
 mod updates;

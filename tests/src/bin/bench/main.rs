@@ -25,6 +25,7 @@ mod ingress;
 mod load;
 mod networks;
 mod rollout;
+mod standby;
 mod swarm;
 mod thousand;
 mod throughput;
@@ -107,6 +108,8 @@ enum Name {
     Networks,
     /// Downtime of PostgreSQL while its service is changed and its machine fails
     Database,
+    /// PostgreSQL with a standby copy against none, on ext4 and XFS: pause, transactions, traffic, promotion
+    Standby,
     /// Failed requests under 200 requests per second while another node is killed
     LoadKill,
     /// Failed requests under the same load while another node is disconnected
@@ -245,6 +248,7 @@ fn run(args: &Args) -> Result<()> {
             Name::Ingress => ingress::ingress(&printer, &lab)?,
             Name::Networks => networks::networks(&printer, &lab)?,
             Name::Database => database::database(&printer, &lab, args.swarm > 0)?,
+            Name::Standby => standby::standby(&printer, &lab)?,
             Name::LoadKill => load::under_load(&printer, &lab, Loss::Crash)?,
             Name::LoadCut => load::under_load(&printer, &lab, Loss::Cut)?,
         }

@@ -2,6 +2,7 @@
 
 use serde::Deserialize;
 use shoal_protocol::http::RouteStatus;
+use shoal_protocol::docker_api::StandbyStatus;
 
 /// The answer to `GET /shoal/status`.
 #[derive(Debug, Default, Deserialize)]
@@ -20,6 +21,7 @@ pub(crate) struct Status {
     pub(crate) agree: bool,
     pub(crate) warnings: Vec<String>,
     pub(crate) notes: Vec<String>,
+    pub(crate) standbys: Vec<StandbyStatus>,
     /// Services that lack tasks; `None` if the daemon does not tell, as version 0.1.
     pub(crate) services: Option<Vec<UnderReplicatedService>>,
 }

@@ -36,6 +36,7 @@ pub mod tls;
 pub mod token;
 pub mod units;
 pub mod value;
+pub mod volume;
 pub mod words;
 pub mod write;
 

@@ -20,6 +20,7 @@ use crate::task::TaskState;
 use crate::time::WallTime;
 use crate::tls::{TLS_TAG, TlsRecord};
 use crate::token::RoleGrant;
+use crate::volume::{VOLUME_TAG, VolumeRecord, VolumeReports};
 use crate::write::outcome::Written;
 
 mod cluster;
@@ -71,6 +72,8 @@ pub enum Value {
     Template(String),
     /// A certificate or ACME account, for [`TlsRecord::key`].
     Tls(TlsRecord),
+    /// A volume with a standby, for [`Key::volume`].
+    Volume(VolumeRecord),
 }
 
 /// The reasons why a record's body cannot be used. The record itself is kept as it is.
@@ -124,6 +127,7 @@ impl Value {
             Key::Other { .. } if *key == Key::LEVEL => Self::Level(codec::decode(body)?),
             Key::Other { .. } if key.template_of().is_some() => Self::Template(codec::decode(body)?),
             Key::Other { tag: TLS_TAG, .. } => Self::Tls(codec::decode(body)?),
+            Key::Other { tag: VOLUME_TAG, .. } => Self::Volume(codec::decode(body)?),
             Key::Other { tag, .. } => return Err(ValueError::Kind(*tag)),
         };
         value.check(key)?;
@@ -170,6 +174,7 @@ impl Value {
                 | (Self::Shares(_), Key::Shares(_))
                 | (Self::Demand(_), Key::Demand(_))
                 | (Self::Level(_), &Key::LEVEL)
+                | (Self::Volume(_), Key::Other { tag: VOLUME_TAG, .. })
         ) || matches!(self, Self::Template(_)) && key.template_of().is_some()
             || matches!(self, Self::Tls(record) if record.key() == *key)
     }
@@ -195,6 +200,7 @@ impl Value {
             Self::Level(value) => codec::encode(value),
             Self::Template(value) => codec::encode(value),
             Self::Tls(value) => codec::encode(value),
+            Self::Volume(value) => codec::encode(value),
         }
     }
 }
@@ -430,6 +436,8 @@ pub struct NodeStatus {
     pub quorum_since: WallTime,
     /// The newer lineages that were started without this quorum, at most [`STRAYS_MAX`].
     pub strays: BTreeSet<u64>,
+    /// What the node has of the volumes with a standby. Empty below [`Level::STANDBY`], which has no such volumes.
+    pub standby: VolumeReports,
 }
 
 /// Upper bound on the lineages that a node reports as stray. The oldest are left out, since the cluster soon starts a
@@ -454,7 +462,8 @@ impl NodeStatus {
 
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     fn trailing_zero_fields(&self) -> usize {
-        let unset = [self.strays.is_empty(), self.quorum_since == WallTime(0), self.ranges.is_empty()];
+        let unset =
+            [self.standby.is_empty(), self.strays.is_empty(), self.quorum_since == WallTime(0), self.ranges.is_empty()];
         unset.into_iter().take_while(|is_unset| *is_unset).count()
     }
 }

@@ -10,6 +10,7 @@ use crate::spec::{Availability, NodeSpec, ServiceSpec, SpecError};
 use crate::tls::TlsChange;
 use crate::token::Role;
 use crate::value::ClusterObject;
+use crate::volume::VolumeChange;
 
 pub(crate) mod outcome;
 
@@ -147,6 +148,11 @@ pub enum Write {
         /// The changes, of which all or none are made.
         changes: Vec<TlsChange>,
     },
+    /// Changes the records of volumes with a standby, all or none.
+    UpdateVolumes {
+        /// The changes, each with the record that it replaces.
+        changes: Vec<VolumeChange>,
+    },
 }
 
 /// The change of a service's registry credentials in an update. Source: Docker Engine API v1.50, `registryAuthFrom`.
@@ -186,6 +192,7 @@ impl Write {
             | Self::ResealSecret { .. }
             | Self::UpdateTls { .. }
             | Self::RemoveObject { .. }
+            | Self::UpdateVolumes { .. }
             | Self::RaiseLevel { .. } => Ok(()),
         };
         checked.map_err(|error| WriteError::Invalid(error.to_string()))
@@ -220,6 +227,7 @@ impl Write {
             | Self::DrainForShutdown { .. }
             | Self::RemoveNode { .. }
             | Self::RemoveObject { .. }
+            | Self::UpdateVolumes { .. }
             | Self::RaiseLevel { .. } => 0,
         }
     }

@@ -18,6 +18,7 @@ pub mod load;
 pub mod pack_image;
 pub mod released;
 pub mod shoal;
+pub mod standby;
 pub mod terminal;
 pub mod traffic;
 pub mod wait;

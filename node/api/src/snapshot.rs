@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 
 use serde::Serialize;
-use shoal_protocol::docker_api::VirtualIp;
+use shoal_protocol::docker_api::{StandbyStatus, VirtualIp};
 use shoal_protocol::http::RouteStatus;
 use shoal_protocol::object::network::INGRESS;
 use shoal_protocol::object::{Kind, ObjectHead};
@@ -322,6 +322,9 @@ pub struct StatusReport {
     /// The HTTP routes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<RouteStatus>,
+    /// The volumes with a standby, and the age of their copies.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub standbys: Vec<StandbyStatus>,
     /// Number of records that this node cannot read.
     #[serde(skip)]
     pub quarantined: u64,

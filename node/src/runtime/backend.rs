@@ -22,11 +22,15 @@ use shoal_containers::driver::volumes::Volumes;
 use shoal_containers::driver::{Driver, DriverError, ImageInfo, LogQuery, Processes, RemovedImage};
 use shoal_containers::embedded::LazyStorage;
 use shoal_containers::moves::Moves;
+use shoal_control::core::standby::with_facts;
 use shoal_control::core::{Control, Event};
 use shoal_control::findings::Findings;
 use shoal_control::http;
 use shoal_control::findings::Findings;
+use shoal_control::findings::Findings;
 use shoal_control::renewal::Validity;
+use shoal_control::standby::promotion::PlannedPromotion;
+use shoal_control::standby::{Facts, health, promotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{ContainerStats, JoinTokens, PeerLink, TaskReachability};
 use shoal_protocol::http::{HttpRoute, RenewRequest};
@@ -243,7 +247,9 @@ impl SnapshotBackend for NodeBackend {
             }
             let health = |node| control.nodes().health(node);
             let routes = http::status::check(control.store(), health, control.cluster_time(now), &mut findings);
-            let report = StatusReport { routes, ..report };
+            let check = |facts: Facts<'_>| health::check(facts, now.wall, &mut findings);
+            let standbys = with_facts(control.store(), control.nodes(), now.time, check);
+            let report = StatusReport { routes, standbys, ..report };
             report.with(findings)
         })
         .await
@@ -319,6 +325,9 @@ impl LocalBackend for NodeBackend {
 
     async fn execute(&self, task: TaskId, program: &Program) -> Result<ExecProcess, DriverError> {
         let driver = self.driver().await.ok_or(DriverError::NoSuchTask(task))?;
+        if let Ok(moves) = self.volume_moves().await {
+            moves.wait_for_thaw().await;
+        }
         driver.execute(task, program).await
     }
 
@@ -417,6 +426,14 @@ impl ShoalBackend for NodeBackend {
     async fn restore(&self, backup: Backup, availability: Availability, force: bool) -> Result<(), ApiError> {
         let backup = Box::new(backup);
         self.change(|reply| Command::Restore { backup, availability, force, reply }).await
+    }
+
+    async fn plan_promotion(&self, volume: String, force: bool) -> Result<PlannedPromotion, ApiError> {
+        let planned = self.read_control(move |control, now| {
+            let plan = |facts: Facts<'_>| promotion::by_request(facts, &volume, force, now.wall);
+            with_facts(control.store(), control.nodes(), now.time, plan)
+        });
+        Ok(planned.await??)
     }
 
     async fn volume_moves(&self) -> Result<Arc<Moves>, ApiError> {

@@ -103,6 +103,7 @@ impl StatusReport {
             notes: facts.notes.iter().cloned().chain(unfinished_upgrade(facts)).collect(),
             services: Vec::new(),
             routes: Vec::new(),
+            standbys: Vec::new(),
             quarantined: facts.quarantined as u64,
         }
     }

@@ -176,6 +176,7 @@ impl Content {
             | Value::Level(_)
             | Value::Template(_)
             | Value::Tls(_)
+            | Value::Volume(_)
             | Value::NodeStatus(_)
             | Value::TaskReport(_)) => Self::Plain(Box::new(value)),
         })

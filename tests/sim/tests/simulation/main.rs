@@ -19,6 +19,7 @@ mod acme;
 mod clocks;
 mod managers;
 mod recovery;
+mod standby;
 mod stars;
 mod storms;
 mod updates;

@@ -27,6 +27,7 @@ mod links;
 mod load;
 mod networks;
 mod rollout;
+mod standby;
 mod swarm;
 mod thousand;
 mod throughput;
@@ -115,6 +116,8 @@ enum Name {
     Links,
     /// Downtime of PostgreSQL while its service is changed and its machine fails
     Database,
+    /// PostgreSQL with a standby copy against none, on ext4 and XFS: pause, transactions, traffic, promotion
+    Standby,
     /// Failed requests under 200 requests per second while another node is killed
     LoadKill,
     /// Failed requests under the same load while another node is disconnected
@@ -259,6 +262,7 @@ fn run(args: &Args) -> Result<()> {
             Name::Networks => networks::networks(&printer, &lab)?,
             Name::Links => links::links(&printer, &lab, &args.links)?,
             Name::Database => database::database(&printer, &lab, args.swarm > 0)?,
+            Name::Standby => standby::standby(&printer, &lab)?,
             Name::LoadKill => load::under_load(&printer, &lab, Loss::Crash)?,
             Name::LoadCut => load::under_load(&printer, &lab, Loss::Cut)?,
         }

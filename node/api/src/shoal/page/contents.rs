@@ -53,6 +53,7 @@ impl Contents {
         self.warnings(&mut html);
         self.summary(&mut html);
         html.fragment(&self.services()).fragment(&super::routes::render(&self.status.routes));
+        html.fragment(&super::standby::render(&self.status.standbys));
         html.markup("<div class=\"pair\">").fragment(&self.nodes()).fragment(&self.leases()).markup("</div>");
         html.fragment(&self.tasks()).fragment(&self.recent_events());
         html

@@ -24,6 +24,7 @@ mod objects;
 mod tests;
 mod tls;
 mod updates;
+mod volumes;
 
 pub use objects::{DATA_BYTES_TOTAL_MAX, OBJECTS_MAX};
 use updates::History;
@@ -114,6 +115,7 @@ pub fn plan_write(
         Write::UpdateObject { kind, id, version, spec } => objects::update(*kind, *id, *version, spec, store, at),
         Write::UpdateTls { changes } => tls::update(changes, store, at),
         Write::RemoveObject { kind, id } => objects::remove(*kind, *id, store),
+        Write::UpdateVolumes { changes } => volumes::update(changes, store, at),
         Write::RaiseLevel { to } => level::raise(*to, store, at),
     }
 }
@@ -160,6 +162,7 @@ fn create_service(
     }
     objects::check_used(&spec, store)?;
     let warnings = conflicts::check_service(id, &spec, store)?;
+    volumes::check_service(id, &spec, store)?;
     let ports = allocate_ports(id, &spec, &[], store)?;
     let service = ServiceObject {
         index: at.index,
@@ -212,6 +215,7 @@ fn update_service(
     let credentials = credentials::changed(id, current, credentials)?;
     objects::check_used(&spec, store)?;
     let warnings = conflicts::check_service(id, &spec, store)?;
+    volumes::check_service(id, &spec, store)?;
     let ports = allocate_ports(id, &spec, &current.ports, store)?;
     let History { previous_spec, previous_credentials, rolled_back, update } =
         updates::history(id, current, &spec, rollback, store);

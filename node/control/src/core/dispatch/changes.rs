@@ -2,6 +2,7 @@
 
 use shoal_protocol::tls::TLS_TAG;
 use shoal_protocol::value::Value;
+use shoal_protocol::volume::VOLUME_TAG;
 use shoal_protocol::{Key, Level, Now};
 
 use crate::core::Control;
@@ -19,6 +20,7 @@ impl Control {
             if let Key::Cluster | Key::LEVEL | Key::Node(_) | Key::Object(..) | Key::Other { tag: TLS_TAG, .. } = *key {
                 self.traffic.mark_http_stale();
             }
+            self.standby.mark(*key);
             if key.status_of().is_some_and(|node| node != self.me) {
                 self.relay.mark_status(*key);
             }
@@ -44,6 +46,7 @@ impl Control {
                 self.tasks.mark_stale();
                 self.traffic.mark_stale();
             }
+            Key::Other { tag: VOLUME_TAG, .. } => self.planner.mark_all(),
             // The nodes to admit depend on the cluster's level.
             Key::Other { .. } => self.topology.mark_links(),
             // Claims of this lineage may have been ignored until now.

@@ -22,6 +22,9 @@ pub mod file;
 /// Default port for connections between nodes; the same as in Docker Swarm.
 pub const PORT_DEFAULT: u16 = 2377;
 
+/// Default UDP port of WireGuard. Its usual one is left to the machine's own VPN.
+const WIREGUARD_PORT_DEFAULT: u16 = 2378;
+
 /// Default socket of the API.
 pub const HOST_DEFAULT: &str = "unix:///run/shoal/shoal.sock";
 
@@ -121,6 +124,10 @@ pub struct Config {
         num_args = 0..=1, require_equals = true, default_missing_value = "true",
         value_parser = clap::builder::BoolishValueParser::new())]
     pub multicast: bool,
+
+    /// UDP port on which WireGuard carries the packets of overlay networks; 0 leaves them on the TCP port
+    #[arg(long, env = "SHOALD_WIREGUARD_PORT", value_name = "PORT", default_value_t = WIREGUARD_PORT_DEFAULT)]
+    pub wireguard_port: u16,
 
     /// Container driver; 'auto' chooses when the node first joins a cluster, and keeps its choice
     #[arg(long, env = "SHOALD_DRIVER", default_value = "auto", value_enum)]

@@ -190,6 +190,8 @@ fn log_filter(config: &Config) -> anyhow::Result<EnvFilter> {
     }
     let filter =
         EnvFilter::try_new(directives).map_err(|error| anyhow::anyhow!("--log-level {}: {error}", config.log_level))?;
+    // This module prints whole messages, among them WireGuard's private key.
+    let filter = filter.add_directive("netlink_proto::codecs=off".parse()?);
     // This library warns of every cgroup controller that the machine lacks, for every container.
     Ok(filter.add_directive("libcgroups=error".parse()?))
 }

@@ -51,6 +51,9 @@ impl Level {
     /// ([`crate::spec::volume_sharing`]).
     pub const DATA_RULES: Level = Level(4);
 
+    /// From this level on, the kernel carries the packets of overlay networks ([`crate::overlay_path`]).
+    pub const KERNEL_PATHS: Level = Level(4);
+
     /// From this level on, a service is pinned to the image that its tag resolved to
     /// ([`crate::spec::ContainerSpec::resolved_images`]).
     pub const RESOLVED_IMAGES: Level = Level(4);

@@ -23,6 +23,7 @@ pub mod lineage;
 pub mod message;
 pub mod natural_sort;
 pub mod object;
+pub mod overlay_path;
 pub mod record;
 pub mod registry_auth;
 pub mod settings;

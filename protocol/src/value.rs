@@ -13,6 +13,7 @@ use crate::lease::{LeaseId, SetVersion, VoterSet};
 use crate::level::Level;
 use crate::lineage::Lineage;
 use crate::object::{Object, Sealed};
+use crate::overlay_path::Obstacles;
 use crate::record::{Key, Record, SlotName};
 use crate::spec::{GenericResources, PortConfig};
 use crate::subnet::Subnet;
@@ -424,6 +425,8 @@ pub struct NodeStatus {
     pub quorum_since: WallTime,
     /// The newer lineages that were started without this quorum, at most [`STRAYS_MAX`].
     pub strays: BTreeSet<u64>,
+    /// What keeps the node's packets from faster paths. There are none below [`Level::KERNEL_PATHS`].
+    pub path_obstacles: Obstacles,
 }
 
 /// Upper bound on the lineages that a node reports as stray. The oldest are left out, since the cluster soon starts a
@@ -448,7 +451,12 @@ impl NodeStatus {
 
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     fn trailing_zero_fields(&self) -> usize {
-        let unset = [self.strays.is_empty(), self.quorum_since == WallTime(0), self.ranges.is_empty()];
+        let unset = [
+            self.path_obstacles.is_empty(),
+            self.strays.is_empty(),
+            self.quorum_since == WallTime(0),
+            self.ranges.is_empty(),
+        ];
         unset.into_iter().take_while(|is_unset| *is_unset).count()
     }
 }
@@ -571,8 +579,10 @@ mod round_trip {
             body.extend([3, b'n', b'e', b'w']);
             Value::decode(&key, SCHEMA, &body)
         };
-        let strays = BTreeSet::from([7]); // the last field is there only if it says something
-        let status = NodeStatus { hostname: "n1".to_owned(), strays, ..NodeStatus::default() };
+        // The last field is there only if it says something.
+        let path_obstacles =
+            [((crate::overlay_path::PathKind::Vxlan, crate::overlay_path::Obstacle::Failed), None)].into();
+        let status = NodeStatus { hostname: "n1".to_owned(), path_obstacles, ..NodeStatus::default() };
         let status = Value::NodeStatus(status);
         assert_eq!(read(Key::NodeStatus(NodeId(1)), &status), Ok(status));
         let later = Err(ValueError::Codec(CodecError::UnknownFields { bytes: 4 }));

@@ -17,6 +17,7 @@ use shoal_protocol::{NodeId, ObjectId, TaskId};
 const TASKS_PREFIX: &str = "tasks.";
 
 pub mod addresses;
+pub mod paths;
 pub mod plan;
 pub mod quarantine;
 pub mod standalone;
@@ -65,6 +66,8 @@ pub struct Plan {
     /// True while this node can still be downgraded to version 0.1. The DNS server of that version needs port 53 of
     /// each container, and its router provides no egress.
     pub may_downgrade: bool,
+    /// The nodes to which the kernel may carry packets.
+    pub paths: paths::PathPlan,
 }
 
 /// A network that containers of this node are attached to.
@@ -74,6 +77,8 @@ pub struct PlannedNetwork {
     pub name: String,
     /// True if the network has no connection to the outside.
     pub is_internal: bool,
+    /// False if its packets may travel between nodes in the clear.
+    pub is_encrypted: bool,
     /// Address block of the network's containers and services.
     pub subnet: Subnet,
     /// Address under which containers reach their node.
@@ -131,6 +136,7 @@ impl PlannedNetwork {
         Self {
             name,
             is_internal: false,
+            is_encrypted: true,
             subnet,
             gateway,
             ipv6: None,
@@ -154,9 +160,21 @@ impl PlannedNetwork {
 }
 
 impl Plan {
+    /// Returns the network that contains an address.
+    pub fn network_of(&self, address: Ipv4Addr) -> Option<&PlannedNetwork> {
+        self.networks.values().find(|network| network.subnet.contains(address))
+    }
+
+    /// Returns the shares of other nodes, each with its owner and its network.
+    pub fn remote_subnets(&self) -> impl Iterator<Item = (NodeId, Subnet, &PlannedNetwork)> {
+        self.remote_shares
+            .iter()
+            .filter_map(|(share, node)| Some((*node, share.subnet(), self.network_of(share.first)?)))
+    }
+
     /// Returns the IPv6 block of the network that contains an IPv4 address, if it has one.
     pub fn ipv6_subnet_of(&self, address: Ipv4Addr) -> Option<Ipv6Subnet> {
-        self.networks.values().find(|network| network.subnet.contains(address))?.ipv6
+        self.network_of(address)?.ipv6
     }
 
     /// Returns the IPv4 address from which an IPv6 address is derived. An IPv4 address is returned unchanged.

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
@@ -14,6 +15,7 @@ use rtnetlink::packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::nsid::{NsidAttribute, NsidMessage};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncWriteExt;
@@ -59,12 +61,39 @@ pub fn ignore_errno(errno: i32, result: Result<(), rtnetlink::Error>) -> io::Res
     }
 }
 
+/// Converts a netlink error, and keeps its error number.
+pub fn os_error(error: rtnetlink::Error) -> io::Error {
+    match error {
+        rtnetlink::Error::NetlinkError(error) => error.to_io(),
+        other => io::Error::other(other),
+    }
+}
+
+/// Reads an attribute that holds an IPv4 or IPv6 address.
+pub fn parse_address(bytes: &[u8]) -> Option<IpAddr> {
+    <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+}
+
+/// Returns the MTU of the route to an address in this thread's namespace. Sends nothing.
+pub fn route_mtu(to: IpAddr) -> io::Result<u16> {
+    let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = rustix::net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
+    rustix::net::connect(&socket, &SocketAddr::new(to, 0))?;
+    let mtu = if to.is_ipv4() { sockopt::ip_mtu(&socket) } else { sockopt::ipv6_mtu(&socket) }?;
+    Ok(u16::try_from(mtu).unwrap_or(u16::MAX))
+}
+
 /// Returns the index of the interface with this name; `None` if there is none.
 pub async fn link_index(handle: &rtnetlink::Handle, name: &str) -> io::Result<Option<u32>> {
+    Ok(link_by_name(handle, name).await?.map(|link| link.header.index))
+}
+
+/// Returns the interface with this name; `None` if there is none.
+pub async fn link_by_name(handle: &rtnetlink::Handle, name: &str) -> io::Result<Option<LinkMessage>> {
     let mut links = handle.link().get().match_name(name.to_owned()).execute().boxed();
     match links.try_next().await {
         // The kernel also finds interfaces by their alternative names.
-        Ok(link) => Ok(link.filter(|link| name_of_link(link) == Some(name)).map(|link| link.header.index)),
+        Ok(link) => Ok(link.filter(|link| name_of_link(link) == Some(name))),
         Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == ENODEV => Ok(None),
         Err(error) => Err(io::Error::other(error)),
     }
@@ -88,9 +117,7 @@ pub fn veth_peer(link: &LinkMessage) -> Option<u32> {
 
 /// Returns the peer index of the named veth; `None` if there is no such veth.
 pub async fn veth_peer_by_name(handle: &rtnetlink::Handle, name: &str) -> io::Result<Option<u32>> {
-    let Some(index) = link_index(handle, name).await? else { return Ok(None) };
-    let link = handle.link().get().match_index(index).execute().boxed().try_next().await.map_err(io::Error::other)?;
-    Ok(link.as_ref().and_then(veth_peer))
+    Ok(link_by_name(handle, name).await?.as_ref().and_then(veth_peer))
 }
 
 /// Returns the ID (`netnsid`) by which link messages refer to a network namespace; `None` if no link has a peer there.

@@ -5,9 +5,11 @@
 //! daemon. One thread of the daemon runs in that namespace, since sockets and interfaces belong to the namespace in
 //! which they are opened.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::File;
 use std::io;
+use std::net::IpAddr;
 use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
@@ -16,6 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use shoal_control::overlay::{Attachment, Plan};
 use shoal_protocol::docker_api::TaskReachability;
 use shoal_protocol::ipv6::Ipv6Subnet;
+use shoal_protocol::overlay_path::Obstacles;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
@@ -29,6 +32,7 @@ mod egress;
 mod metrics;
 mod namespace;
 mod nftables;
+mod paths;
 mod plan_merge;
 mod reachability;
 pub mod router;
@@ -39,6 +43,8 @@ mod tunnel;
 pub use self::egress::Egress;
 pub use dns::{DnsServerHandle, RESOLVER, start_dns_forwarder};
 pub use metrics::OverlayMetrics;
+pub use paths::PathSettings;
+use paths::SharedPaths;
 use plan_merge::PlanParts;
 use router::Container;
 use router_thread::{AttachmentChange, NETWORK_UNUSED, Request};
@@ -66,6 +72,9 @@ pub type Outgoing = Box<dyn AsyncWrite + Send + Unpin>;
 pub trait Links: Send + Sync + 'static {
     /// Opens a stream to a node, which has to pass it to [`Overlay::receive`].
     async fn open(&self, node: NodeId) -> io::Result<Outgoing>;
+
+    /// Returns the addresses at which UDP may reach a linked node, the likeliest first.
+    fn addresses(&self, node: NodeId) -> Vec<IpAddr>;
 }
 
 /// [`Links`], empty until the daemon has them.
@@ -79,6 +88,7 @@ pub struct Overlay {
     plans: watch::Sender<Arc<Plan>>,
     requests: mpsc::Sender<Request>,
     links: LinksCell,
+    paths: Arc<SharedPaths>,
 }
 
 impl fmt::Debug for Overlay {
@@ -94,13 +104,38 @@ impl Overlay {
         let (plans, planned) = watch::channel(Arc::default());
         let (requests, requested) = mpsc::channel(REQUESTS_MAX);
         let links = LinksCell::default();
-        router_thread::spawn(node, planned, requested, links.clone(), packet_runtime, metrics)?;
-        Ok(Self { parts: Arc::default(), plans, requests, links })
+        let paths = Arc::<SharedPaths>::default();
+        router_thread::spawn(node, planned, requested, links.clone(), paths.clone(), packet_runtime, metrics)?;
+        Ok(Self { parts: Arc::default(), plans, requests, links, paths })
     }
 
     /// Sets the provider of streams to other nodes. Only the first call has an effect.
     pub fn set_links(&self, links: impl Links) {
         let _ = self.links.set(Box::new(links)); // a node sets this once
+    }
+
+    /// Sets how the kernel carries packets to other nodes. Only the first call has an effect.
+    pub fn set_path_settings(&self, settings: PathSettings) {
+        let _ = self.paths.settings.set(settings); // a node sets this once
+    }
+
+    /// Returns the paths that packets to a node take, such as `wireguard` or `stream, vxlan`; empty if the two nodes
+    /// share no network.
+    pub fn packet_path(&self, node: NodeId) -> String {
+        let plan = self.plans.borrow().clone();
+        let paths = self.paths.configs.lock();
+        let shares = plan.remote_shares.iter().filter(|(_, owner)| **owner == node);
+        let labels = shares.filter_map(|(share, _)| plan.network_of(share.first)).map(|network| {
+            let best =
+                paths.iter().find(|path| path.node == node && path.is_up && path.may_carry(network.is_encrypted));
+            best.map_or("stream", |path| path.kind.label())
+        });
+        Vec::from_iter(labels.collect::<BTreeSet<_>>()).join(", ")
+    }
+
+    /// Watches what keeps this node from using faster paths.
+    pub fn path_obstacles(&self) -> watch::Receiver<Obstacles> {
+        self.paths.obstacles.subscribe()
     }
 
     /// Sets a provisional plan for adopting the containers that the driver finds. The previous daemon's setup and its
@@ -284,7 +319,8 @@ mod tests {
     async fn a_container_whose_addresses_are_not_planned_yet_holds_up_no_other() {
         let (plans, _) = watch::channel(Arc::default());
         let (requests, mut requested) = mpsc::channel(REQUESTS_MAX);
-        let overlay = Overlay { parts: Arc::default(), plans, requests, links: LinksCell::default() };
+        let overlay =
+            Overlay { parts: Arc::default(), plans, requests, links: LinksCell::default(), paths: Arc::default() };
         let network = ObjectId(5);
         let task = TaskId(1);
         let subnet = "10.0.1.0/24".parse().unwrap();

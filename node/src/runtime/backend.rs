@@ -237,6 +237,11 @@ impl SnapshotBackend for NodeBackend {
             if let Some(message) = control.overdue_rotation(now.time) {
                 findings.problem("key-rotation", message);
             }
+            shoal_control::overlay::paths::notes::check(
+                control.store(),
+                |node| control.nodes().health(node),
+                &mut findings,
+            );
             report.with(findings)
         })
         .await

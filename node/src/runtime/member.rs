@@ -12,6 +12,7 @@ use shoal_control::overlay::Attachment;
 use shoal_control::task::DriverReport;
 use shoal_control::view::ProbeOutcome;
 use shoal_identity::Membership;
+use shoal_protocol::overlay_path::Obstacles;
 use shoal_protocol::spec::PublishedPort;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
@@ -61,6 +62,7 @@ pub(super) enum MemberEvent {
     /// A manager has drained or resumed this node at its request, or has failed to.
     Drain(Result<DrainRequest, String>),
     PortErrors,
+    PathObstacles,
     /// The set of this node's volumes has changed.
     Volumes,
     /// A shell has stopped, so the daemon cannot continue.
@@ -132,6 +134,7 @@ pub(super) struct Member {
     pub(super) file_requests: mpsc::Receiver<FileRequest>,
     pub(super) gossiped: watch::Receiver<Advertised>,
     pub(super) port_errors: watch::Receiver<BTreeMap<PublishedPort, String>>,
+    pub(super) path_obstacles: watch::Receiver<Obstacles>,
     pub(super) volumes: watch::Receiver<BTreeMap<String, Option<NodeId>>>,
     pub(super) waiters: Waiters,
 }
@@ -167,6 +170,7 @@ impl Member {
             renewed = self.renewer.next() => MemberEvent::Renewed(Box::new(renewed)),
             answer = self.drainer.next() => MemberEvent::Drain(answer),
             Ok(()) = self.port_errors.changed() => MemberEvent::PortErrors,
+            Ok(()) = self.path_obstacles.changed() => MemberEvent::PathObstacles,
             Ok(()) = self.volumes.changed() => MemberEvent::Volumes,
         }
     }
@@ -217,6 +221,11 @@ impl Member {
                 let port_errors = by_number(&self.port_errors.borrow_and_update());
                 let status = self.control.local_status().clone();
                 self.handle(Event::Status(Box::new(NodeStatus { port_errors, ..status })));
+            }
+            MemberEvent::PathObstacles => {
+                let path_obstacles = self.path_obstacles.borrow_and_update().clone();
+                let status = self.control.local_status().clone();
+                self.handle(Event::Status(Box::new(NodeStatus { path_obstacles, ..status })));
             }
             MemberEvent::Volumes => {
                 let volumes = self.volumes.borrow_and_update().clone();

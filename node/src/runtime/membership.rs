@@ -17,7 +17,7 @@ use shoal_control::lease;
 use shoal_control::overlay::plan;
 use shoal_control::task::DriverReport;
 use shoal_identity::{IdentityError, Membership, NodeKey, create_cluster};
-use shoal_network::overlay::Overlay;
+use shoal_network::overlay::{Overlay, PathSettings};
 use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::record::{Key, Record};
@@ -186,6 +186,7 @@ impl Daemon {
             control,
             membership: start.membership,
             port_errors: ingress.port_errors(),
+            path_obstacles: overlay.path_obstacles(),
             volumes: Moves::watch(moves.as_ref(), status.volumes),
             shells: Shells::new(node, driver, overlay, transport.clone(), &renewer, sender.clone(), moves),
             telemetry: self.metrics.telemetry(),
@@ -231,6 +232,8 @@ impl Daemon {
     ) -> anyhow::Result<(Arc<dyn driver::Driver>, Overlay)> {
         let overlay = Overlay::start(node, self.links.runtime().clone(), self.metrics.overlay.clone())
             .context("failed to start the thread for the cluster's networks")?;
+        let is_ipv6 = self.addresses.advertised.is_ipv6();
+        overlay.set_path_settings(PathSettings { wireguard_port: self.config.wireguard_port, is_ipv6 });
         overlay.set_initial_plan(plan::initial(records));
         let hostname = self.hostname();
         let opened =

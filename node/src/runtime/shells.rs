@@ -2,6 +2,7 @@
 //! ingress and the overlay open streams on the transport.
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -101,6 +102,13 @@ impl Links for TransportLinks {
     async fn open(&self, node: NodeId) -> io::Result<Outgoing> {
         let stream = self.0.open_packets(node).await?;
         Ok(Box::new(stream))
+    }
+
+    fn addresses(&self, node: NodeId) -> Vec<IpAddr> {
+        let Some(peer) = self.0.peer(node) else { return Vec::new() };
+        let mut addresses = vec![peer.remote.ip().to_canonical(), peer.address.ip().to_canonical()];
+        addresses.dedup();
+        addresses
     }
 }
 

@@ -33,6 +33,12 @@ pub const BLOCKS_MAX: usize = 8;
 /// Name of the network option that sets the MTU in bytes. Source: Docker.
 pub const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
+/// Name of the network option whose value `off` lets packets travel between nodes in plain VXLAN.
+pub const ENCRYPTION_OPTION: &str = "shoal.encryption";
+
+/// Name of Docker's option, which asks for encryption whatever its value is.
+const DOCKER_ENCRYPTION_OPTION: &str = "encrypted";
+
 /// Upper bound on the name of one node's network in bytes. Containers have it as a search domain.
 const LOCAL_NAME_BYTES_MAX: usize = 253;
 
@@ -53,8 +59,8 @@ pub struct NetworkSpec {
     pub internal: bool,
     /// True if standalone containers may be attached.
     pub attachable: bool,
-    /// Options of the driver. Without effect except for the MTU; `encrypted` is not needed, because links between nodes
-    /// are always encrypted.
+    /// Options of the driver. Without effect except for [`MTU_OPTION`] and [`ENCRYPTION_OPTION`]; `encrypted` is the
+    /// default.
     pub options: BTreeMap<String, String>,
     /// Address blocks; empty if the cluster chooses one.
     pub blocks: Vec<Block>,
@@ -204,6 +210,12 @@ impl NetworkRequest {
         self.options.get(MTU_OPTION)?.parse().ok()
     }
 
+    /// Returns true if the user turned encryption off, and did not also ask for it.
+    pub fn is_plain(&self) -> bool {
+        self.options.get(ENCRYPTION_OPTION).is_some_and(|value| value == "off")
+            && !self.options.contains_key(DOCKER_ENCRYPTION_OPTION)
+    }
+
     /// Returns true if the request is for a network of this machine alone, by the rules of Docker's engine.
     pub fn is_local(&self) -> bool {
         self.driver != "overlay" && self.scope != "swarm"
@@ -222,6 +234,7 @@ impl NetworkSpec {
             return invalid(format!("networks of the cluster cannot have the driver '{driver}': use --driver overlay"));
         }
         validate_name(&request.name)?;
+        check_encryption(&request)?;
         Self::from_request(request)
     }
 
@@ -256,6 +269,16 @@ impl NetworkSpec {
         }
         let NetworkRequest { name, labels, internal, attachable, options, .. } = request;
         Ok(Self { name, labels, internal, attachable, options, blocks: read_ipam(&request.ipam)? })
+    }
+}
+
+fn check_encryption(request: &NetworkRequest) -> Result<(), SpecError> {
+    match request.options.get(ENCRYPTION_OPTION).map(String::as_str) {
+        Some("off") if !request.is_plain() => {
+            invalid(format!("the options {ENCRYPTION_OPTION}=off and {DOCKER_ENCRYPTION_OPTION} conflict: remove one"))
+        }
+        None | Some("on" | "off") => Ok(()),
+        Some(other) => invalid(format!("invalid option {ENCRYPTION_OPTION}={other}: use on or off")),
     }
 }
 
@@ -428,6 +451,22 @@ mod tests {
             ),
         ] {
             assert_eq!(parse(more).unwrap_err(), want, "{more}");
+        }
+    }
+
+    #[test]
+    fn encryption_is_off_only_on_a_clear_request() {
+        for (options, is_valid, is_plain) in [
+            ("", true, false),
+            (r#""encrypted":"false""#, true, false),
+            (r#""shoal.encryption":"on""#, true, false),
+            (r#""shoal.encryption":"off""#, true, true),
+            (r#""shoal.encryption":"""#, false, false),
+            (r#""shoal.encryption":"off","encrypted":"""#, false, false),
+        ] {
+            let field = format!(r#""Options":{{{options}}}"#);
+            assert_eq!(parse(&format!(",{field}")).is_ok(), is_valid, "{options}");
+            assert_eq!(NetworkRequest::read(&format!("{{{field}}}")).unwrap().is_plain(), is_plain, "{options}");
         }
     }
 

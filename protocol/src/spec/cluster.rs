@@ -37,7 +37,7 @@ pub struct ClusterSpec {
     pub task_defaults: TaskDefaults,
     /// Encryption of the managers' keys on disk.
     pub encryption_config: EncryptionConfig,
-    /// The data path port of [`InitRequest`], only kept to be shown: tasks' traffic uses the port between nodes.
+    /// The data path port of [`InitRequest`]: the UDP port of VXLAN, for networks without encryption.
     #[serde(skip_serializing_if = "is_zero")]
     pub data_path_port: u32,
     /// The default policy for a task with data on a lost node: [`WAIT`] or [`RESCHEDULE`]. Empty in clusters from

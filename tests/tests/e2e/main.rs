@@ -44,6 +44,7 @@ mod moves;
 mod network_isolation;
 mod noisy_neighbour;
 mod overlay;
+mod packet_paths;
 mod page;
 mod pauses;
 mod placement;

@@ -54,6 +54,7 @@ pub fn plan(
             ipv6: spec.as_ref().ok().and_then(|spec| spec.ipv6(id)),
             mtu: spec.as_ref().ok().and_then(NetworkRequest::mtu).unwrap_or(MTU_DEFAULT),
             is_internal: spec.as_ref().is_ok_and(|spec| spec.internal),
+            is_encrypted: !spec.as_ref().is_ok_and(NetworkRequest::is_plain),
             stack: spec.map_or_else(|_| String::new(), |spec| stack(&spec.labels)),
             local_containers: assigned.in_network(id).cloned().unwrap_or_default(),
             ..PlannedNetwork::new(head.name.clone(), block.subnet, block.gateway)

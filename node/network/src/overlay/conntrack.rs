@@ -5,7 +5,7 @@
 //! next datagram is balanced again. Source: Linux, `net/netfilter/nf_conntrack_netlink.c`, where deletions and dumps
 //! without a tuple are filtered by mark.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -15,6 +15,7 @@ use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, sendto, socket_with};
 
 use super::nftables::mark;
+use crate::kernel::parse_address;
 
 /// Message types for deleting and for listing tracked connections. Source: `linux/netfilter/nfnetlink_conntrack.h`, as
 /// for the attributes.
@@ -22,8 +23,9 @@ const IPCTNL_MSG_CT_DELETE: u16 = 0x0102;
 const IPCTNL_MSG_CT_GET: u16 = 0x0101;
 const CTA_MARK: u16 = 8;
 const CTA_MARK_MASK: u16 = 21;
-/// Nested attributes of the original direction's tuple.
+/// Nested attributes of the tuples of both directions.
 const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
 /// Nested attributes that hold the TCP state.
@@ -110,24 +112,57 @@ pub(super) fn tracked(addresses: &[Ipv4Addr]) -> io::Result<BTreeMap<Ipv4Addr, V
         return Ok(found);
     }
     let marked: BTreeMap<u32, Ipv4Addr> = addresses.iter().map(|address| (mark(*address), *address)).collect();
-    let socket = send_request(MarkFilter::covering(addresses), IPCTNL_MSG_CT_GET, REQUEST_DUMP)?;
-    let mut buffer = vec![0; LIST_BYTES];
-    loop {
-        let (length, _) = recv(&socket, &mut buffer, RecvFlags::empty())?;
-        let mut rest = &buffer[..length];
-        while let Some(size) = rest.first_chunk().map(|size| u32::from_ne_bytes(*size) as usize) {
-            let Some(message) = rest.get(..size.max(HEADER)) else { break };
-            match u16::from_ne_bytes([message[4], message[5]]) {
-                NLMSG_DONE => return Ok(found),
-                NLMSG_ERROR => return Err(io::Error::from_raw_os_error(-error_of(message).unwrap_or(-libc::EPROTO))),
-                _ => {
-                    let attributes = message.get(HEADERS..).unwrap_or_default();
-                    if let Some(address) = mark_of(attributes).and_then(|mark| marked.get(&mark)) {
-                        found.entry(*address).or_default().extend(parse_connection(attributes));
+    Dump::start(MarkFilter::covering(addresses))?.read(|attributes| {
+        if let Some(address) = mark_of(attributes).and_then(|mark| marked.get(&mark)) {
+            found.entry(*address).or_default().extend(parse_connection(attributes));
+        }
+    })?;
+    Ok(found)
+}
+
+/// A list of entries that was requested in this thread's namespace. Any thread may read it.
+pub(super) struct Dump(OwnedFd);
+
+impl Dump {
+    /// Requests all entries.
+    pub(super) fn of_all() -> io::Result<Self> {
+        Self::start(MarkFilter { value: 0, mask: 0 })
+    }
+
+    /// Returns the real addresses of all clients and servers.
+    pub(super) fn sources(self) -> io::Result<BTreeSet<IpAddr>> {
+        let mut sources = BTreeSet::new();
+        self.read(|attributes| {
+            let source = |direction| {
+                let addresses = attribute(attribute(attributes, direction)?, CTA_TUPLE_IP)?;
+                parse_address(attribute(addresses, 1).or_else(|| attribute(addresses, 3))?)
+            };
+            sources.extend([CTA_TUPLE_ORIG, CTA_TUPLE_REPLY].into_iter().filter_map(source));
+        })?;
+        Ok(sources)
+    }
+
+    fn start(marks: MarkFilter) -> io::Result<Self> {
+        send_request(marks, IPCTNL_MSG_CT_GET, REQUEST_DUMP).map(Self)
+    }
+
+    /// Calls `each` with the attributes of each entry.
+    fn read(self, mut each: impl FnMut(&[u8])) -> io::Result<()> {
+        let mut buffer = vec![0; LIST_BYTES];
+        loop {
+            let (length, _) = recv(&self.0, &mut buffer, RecvFlags::empty())?;
+            let mut rest = &buffer[..length];
+            while let Some(size) = rest.first_chunk().map(|size| u32::from_ne_bytes(*size) as usize) {
+                let Some(message) = rest.get(..size.max(HEADER)) else { break };
+                match u16::from_ne_bytes([message[4], message[5]]) {
+                    NLMSG_DONE => return Ok(()),
+                    NLMSG_ERROR => {
+                        return Err(io::Error::from_raw_os_error(-error_of(message).unwrap_or(-libc::EPROTO)));
                     }
+                    _ => each(message.get(HEADERS..).unwrap_or_default()),
                 }
+                rest = rest.get(size.next_multiple_of(4)..).unwrap_or_default();
             }
-            rest = rest.get(size.next_multiple_of(4)..).unwrap_or_default();
         }
     }
 }
@@ -167,10 +202,7 @@ fn parse_connection(attributes: &[u8]) -> Option<Connection> {
     let original = attribute(attributes, CTA_TUPLE_ORIG)?;
     let addresses = attribute(original, CTA_TUPLE_IP)?;
     let ports = attribute(original, CTA_TUPLE_PROTO)?;
-    let address = |ipv4, ipv6| {
-        let ipv4 = attribute(addresses, ipv4).and_then(|bytes| <[u8; 4]>::try_from(bytes).ok()).map(IpAddr::from);
-        ipv4.or_else(|| attribute(addresses, ipv6).and_then(|bytes| <[u8; 16]>::try_from(bytes).ok()).map(IpAddr::from))
-    };
+    let address = |ipv4, ipv6| parse_address(attribute(addresses, ipv4).or_else(|| attribute(addresses, ipv6))?);
     let port = |number| attribute(ports, number)?.first_chunk().map(|port| u16::from_be_bytes(*port));
     let is_tcp = attribute(ports, 1)?.first() == Some(&TCP);
     let client = SocketAddr::new(address(1, 3)?, port(2)?);

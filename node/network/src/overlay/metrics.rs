@@ -3,7 +3,10 @@
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use shoal_control::overlay::paths::PathConfig;
+use shoal_protocol::overlay_path::PathKind;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct DirectionLabels {
@@ -13,6 +16,12 @@ struct DirectionLabels {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ReasonLabels {
     reason: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct PathLabels {
+    kind: &'static str,
+    state: &'static str,
 }
 
 /// The counters of a node's overlay networks. Clones share them.
@@ -26,6 +35,7 @@ pub struct OverlayMetrics {
     pub(super) unreachable: Counter,
     /// Packets whose source address does not belong to the node that sent them.
     pub(super) forged: Counter,
+    paths: Family<PathLabels, Gauge>,
 }
 
 /// Packets in one direction.
@@ -38,8 +48,12 @@ pub(super) struct Traffic {
 impl Traffic {
     /// Counts one packet. The kernel may hand over several segments of a TCP connection as one packet.
     pub(super) fn count(&self, bytes: usize) {
-        self.packets.inc();
-        self.bytes.inc_by(bytes as u64);
+        self.add(1, bytes as u64);
+    }
+
+    pub(super) fn add(&self, packets: u64, bytes: u64) {
+        self.packets.inc_by(packets);
+        self.bytes.inc_by(bytes);
     }
 }
 
@@ -60,12 +74,25 @@ impl OverlayMetrics {
             congested: lost("congested"),
             unreachable: lost("unreachable"),
             forged: lost("forged"),
+            paths: Family::default(),
         };
         let help = "Packets that containers on this node exchanged with containers on other nodes";
         registry.register("shoal_overlay_packets", help, packets);
         registry.register("shoal_overlay_bytes", "Bytes of these packets", bytes);
         let help = "Packets between containers on different nodes that this node dropped, by reason";
         registry.register("shoal_overlay_dropped_packets", help, dropped);
+        let help = "Paths to other nodes on which the kernel carries packets, by kind and state";
+        registry.register("shoal_overlay_paths", help, metrics.paths.clone());
+        metrics.set_paths(&[]);
         metrics
+    }
+
+    pub(super) fn set_paths(&self, paths: &[PathConfig]) {
+        for kind in PathKind::ALL {
+            for (state, is_up) in [("up", true), ("down", false)] {
+                let count = paths.iter().filter(|path| path.kind == kind && path.is_up == is_up).count();
+                self.paths.get_or_create(&PathLabels { kind: kind.label(), state }).set(count as i64);
+            }
+        }
     }
 }

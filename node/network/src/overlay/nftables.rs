@@ -46,6 +46,11 @@ const IPV6_CHAINS: &str = "table ip6 shoal {\n\
     chain sources { type filter hook prerouting priority -300; fib saddr . iif oif missing drop; }\n\
     chain redirects { type filter hook output priority 0; icmpv6 type nd-redirect drop; }\n}\n";
 
+/// Tells a container of a path's MTU from its own gateway. The kernel would take that of any network, which the
+/// container's reverse path filter may refuse.
+const IPV4_CHAINS: &str = "add chain ip shoal errors { type filter hook output priority 0; }\n\
+    add rule ip shoal errors icmp type destination-unreachable icmp code frag-needed ip saddr set ip daddr . ip daddr map @own\n";
+
 /// The data from which the packet rules are written.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Rules {
@@ -84,7 +89,7 @@ impl Rules {
 
     /// Returns the text that replaces all rules in one transaction. Open connections are not affected.
     pub(super) fn render(&self) -> String {
-        self.ipv4.render() + &self.render_ipv6()
+        self.ipv4.render() + IPV4_CHAINS + &self.render_ipv6()
     }
 
     /// Returns the commands that turn `earlier` into these rules. They cover only the difference, and may be empty.
@@ -172,23 +177,24 @@ impl Table {
         let machine = egress::INTERFACE;
         let tunnel = tun::NAME;
         // Every packet traverses the first rules of `leave` and `forward`, so they use comparisons, which are cheaper
-        // than set lookups. A connection without NAT stays within its network.
+        // than set lookups. A connection without NAT stays within its network. `forward` drops by a rule, since the
+        // policy of a replaced chain stays in force for a moment after its rules are gone.
         let _ = write!(
             text,
             "chain leave {{ type filter hook prerouting priority -150; ct status & (confirmed | snat | dnat) == confirmed accept;\n\
-             iifname \"{tunnel}\" accept; iifname \"{machine}\" accept;\n\
+             iifname \"{tunnel}*\" accept; iifname \"{machine}\" accept;\n\
              ip saddr . ip daddr @same accept; meta mark set ip saddr map @leaving; }}\n\
              chain prerouting {{ type nat hook prerouting priority -100; iifname \"{machine}\" dnat to ip daddr map @inside;\n\
              meta mark {EGRESS_MARK} accept; ip daddr vmap @services; dnat to ip saddr . ip daddr map @hairpins; }}\n\
              chain postrouting {{ type nat hook postrouting priority 100; oifname \"{machine}\" snat to ip saddr map @outside;\n\
              snat to ip saddr . ip daddr map @own;\n\
-             oifname \"{tunnel}\" snat to ip saddr map @gateways; }}\n\
-             chain forward {{ type filter hook forward priority 0; policy drop; ip daddr @gone meta l4proto tcp reject with tcp reset;\n\
+             oifname \"{tunnel}*\" snat to ip saddr map @gateways; }}\n\
+             chain forward {{ type filter hook forward priority 0; ip daddr @gone meta l4proto tcp reject with tcp reset;\n\
              tcp flags syn / syn,rst tcp option maxseg size set rt mtu;\n\
              ct state established,related accept;\n\
              ct state new ct mark set ip daddr map @marks;\n\
              ip saddr . ip daddr @same accept;\n\
-             iifname \"{machine}\" ct status dnat accept; oifname \"{machine}\" meta mark {EGRESS_MARK} accept; }}\n\
+             iifname \"{machine}\" ct status dnat accept; oifname \"{machine}\" meta mark {EGRESS_MARK} accept; drop; }}\n\
              chain input {{ type filter hook input priority 0; ct state new ct mark set ip daddr map @marks; }}\n}}\n",
         );
         text

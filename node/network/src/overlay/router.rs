@@ -16,10 +16,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use futures::TryStreamExt;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::link::LinkMessage;
-use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
-};
-use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
+use rtnetlink::{Handle, LinkUnspec};
 use shoal_control::overlay::{Attachment, Plan};
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::subnet::Subnet;
@@ -30,19 +27,16 @@ use super::egress::{self, Egress};
 use super::nftables::Rules;
 use super::{conntrack, ipv6_of, namespace, tun};
 use crate::interfaces::{disable_ipv6, enable_ipv6};
-use crate::kernel::{self, ESRCH, ignore_errno, link_index, name_of_link, nft};
+use crate::kernel::{self, link_index, name_of_link, nft, os_error};
 
+mod routes;
 mod takeover;
 mod veths;
 
+pub(super) use routes::KernelRoute;
+
 /// Index of the router's loopback interface, which has the router's addresses.
 const LOOPBACK: u32 = 1;
-
-/// Number of the kernel's main routing table.
-const MAIN_TABLE: u8 = 254;
-
-/// Metric of the routes that refuse packets, so that they come last. IPv6 routes have 1024 by default.
-const UNREACHABLE_METRIC: u32 = 2000;
 
 /// Maximum size of a packet between nodes in bytes. Networks may have an MTU up to this.
 const TUNNEL_MTU: u32 = 9216;
@@ -51,25 +45,15 @@ const TUNNEL_MTU: u32 = 9216;
 pub(super) const PORT_PREFIX: char = 'n';
 
 /// A block of IPv4 or IPv6 addresses: its first address and the length of its prefix.
-type Block = (IpAddr, u8);
-
-/// A route for IPv4 or IPv6.
-type AnyRoute = RouteMessageBuilder<IpAddr>;
-
-/// The target of a route.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RouteTarget {
-    /// Through the tunnel to another node.
-    Tunnel,
-    /// Refused as unreachable.
-    Unreachable,
-}
+pub(super) type Block = (IpAddr, u8);
 
 /// The router, as used by the thread in its namespace.
 pub(super) struct Router {
     handle: Handle,
     connection: JoinHandle<()>,
     tunnel: u32,
+    /// The routes to other nodes that do not use the stream.
+    pub(super) kernel_routes: BTreeMap<Block, KernelRoute>,
     /// The rules that are in place; `None` if that is not known.
     rules: Option<Rules>,
     /// The containers that have interfaces to the router.
@@ -115,11 +99,17 @@ impl Router {
         }
         let (connection, handle, _) = rtnetlink::new_connection()?;
         let connection = tokio::spawn(connection);
-        let containers = BTreeMap::new();
-        let egress = BTreeMap::new();
-        let gone = BTreeSet::new();
-        let empty_vips = BTreeSet::new();
-        let router = Self { handle, connection, tunnel: 0, rules: None, containers, egress, gone, empty_vips };
+        let router = Self {
+            handle,
+            connection,
+            tunnel: 0,
+            kernel_routes: BTreeMap::new(),
+            rules: None,
+            containers: BTreeMap::new(),
+            egress: BTreeMap::new(),
+            gone: BTreeSet::new(),
+            empty_vips: BTreeSet::new(),
+        };
         router.up(LinkUnspec::new_with_index(LOOPBACK)).await?;
         Ok(router)
     }
@@ -128,15 +118,26 @@ impl Router {
         &self.handle
     }
 
-    /// Brings up the interface to other nodes, which must exist.
+    /// Brings up the TUN interface, which must exist.
     pub(super) async fn bring_up_tunnel(&mut self) -> io::Result<()> {
-        self.tunnel = index(&self.handle, tun::NAME).await?;
-        enable_ipv6(tun::NAME).and(tun::disable_rp_filter())?;
-        self.up(LinkUnspec::new_with_index(self.tunnel).mtu(TUNNEL_MTU)).await
+        self.tunnel = self.bring_up(tun::NAME).await?;
+        Ok(())
+    }
+
+    /// Brings up an interface to other nodes and returns its index. It has no reverse path filter: each path checks
+    /// source addresses itself, and the two directions may take different paths.
+    pub(super) async fn bring_up(&self, name: &str) -> io::Result<u32> {
+        let index = index(&self.handle, name).await?;
+        enable_ipv6(name)?;
+        for (setting, value) in [("rp_filter", "0"), ("accept_local", "1")] {
+            write_sysctl(&format!("/proc/sys/net/ipv4/conf/{name}/{setting}"), value)?;
+        }
+        self.up(LinkUnspec::new_with_index(index).mtu(TUNNEL_MTU)).await?;
+        Ok(index)
     }
 
     async fn up(&self, link: rtnetlink::LinkMessageBuilder<LinkUnspec>) -> io::Result<()> {
-        self.handle.link().set(link.up().build()).execute().await.map_err(io::Error::other)
+        self.handle.link().set(link.up().build()).execute().await.map_err(os_error)
     }
 
     /// Reconciles the router with a plan. Packet rules are diffed against the last applied ones. If `is_resync`, all
@@ -149,20 +150,16 @@ impl Router {
             self.repair().await;
         }
         let mut addresses = BTreeSet::new();
-        let mut routes = BTreeMap::new();
         for network in plan.networks.values() {
             let own = std::iter::once(&network.gateway).chain(network.services.keys());
             let own = own.flat_map(|address| blocks(Subnet::new(*address, 32), network.ipv6));
             addresses.extend(own.map(|(address, _)| address));
-            routes.extend(blocks(network.subnet, network.ipv6).map(|block| (block, RouteTarget::Unreachable)));
         }
-        let away = plan.remote_shares.keys().flat_map(|share| blocks(share.subnet(), plan.ipv6_subnet_of(share.first)));
-        routes.extend(away.map(|block| (block, RouteTarget::Tunnel)));
         self.set_addresses(LOOPBACK, addresses).await?;
         if let Some(machine) = link_index(&self.handle, egress::INTERFACE).await? {
             self.set_addresses(machine, self.egress.values().map(|egress| egress.outside.into()).collect()).await?;
         }
-        self.set_routes(routes).await?;
+        self.set_routes(plan).await?;
         self.set_rules(Rules::new(plan, self.egress.values()), is_resync).await?;
         let gone = &plan.gone;
         let empty_vips = empty_vips(plan);
@@ -221,58 +218,6 @@ impl Router {
             added.map_err(io::Error::other)?;
         }
         Ok(())
-    }
-
-    async fn set_routes(&self, mut wanted: BTreeMap<Block, RouteTarget>) -> io::Result<()> {
-        let found = self.handle.route().get(RouteMessageBuilder::<IpAddr>::new().build()).execute();
-        let found: Vec<RouteMessage> = found.try_collect().await.map_err(io::Error::other)?;
-        for message in found {
-            let Some((block, target)) = self.parse_route(&message) else { continue };
-            if wanted.get(&block) == Some(&target) {
-                wanted.remove(&block);
-            } else {
-                ignore_errno(ESRCH, self.handle.route().del(message).execute().await)?;
-            }
-        }
-        for (block, target) in wanted {
-            match target {
-                RouteTarget::Tunnel => self.route_to(block, self.tunnel).await?,
-                RouteTarget::Unreachable => {
-                    self.add_route(block, |route| route.kind(RouteType::Unreachable).priority(UNREACHABLE_METRIC))
-                        .await?
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Adds a route for a block of addresses to an interface.
-    pub(super) async fn route_to(&self, block: Block, interface: u32) -> io::Result<()> {
-        self.add_route(block, |route| route.output_interface(interface).scope(RouteScope::Link)).await
-    }
-
-    async fn add_route(&self, (first, prefix): Block, configure: impl FnOnce(AnyRoute) -> AnyRoute) -> io::Result<()> {
-        let route = AnyRoute::new().destination_prefix(first, prefix).map_err(io::Error::other)?;
-        self.handle.route().add(configure(route).build()).replace().execute().await.map_err(io::Error::other)
-    }
-
-    /// Returns the content of a route that [`Router::apply`] manages; `None` for others. Routes to containers are not
-    /// managed there, as they vanish with their interfaces.
-    fn parse_route(&self, message: &RouteMessage) -> Option<(Block, RouteTarget)> {
-        let is_ours = message.header.protocol != RouteProtocol::Kernel && message.header.table == MAIN_TABLE;
-        let address = message.attributes.iter().find_map(|attribute| match attribute {
-            RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
-            RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
-            _ => None,
-        });
-        let target = if message.attributes.contains(&RouteAttribute::Oif(self.tunnel)) {
-            RouteTarget::Tunnel
-        } else if message.header.kind == RouteType::Unreachable {
-            RouteTarget::Unreachable
-        } else {
-            return None;
-        };
-        Some(((address.filter(|_| is_ours)?, message.header.destination_prefix_length), target))
     }
 
     /// Returns the addresses of containers that have interfaces to the router.

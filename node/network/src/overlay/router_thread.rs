@@ -16,8 +16,9 @@ use tokio::time::{Instant, sleep_until};
 
 use super::bridge::HostNamespace;
 use super::dns::DnsServers;
+use super::paths::{KernelPaths, SharedPaths, remove_devices};
 use super::router::{Container, Router};
-use super::tunnel::Tunnel;
+use super::tunnel::{Streams, Tunnel};
 use super::{Egress, Incoming, LinksCell, OverlayMetrics, namespace, reachability};
 
 /// Debounce delay after a change of the plan.
@@ -70,6 +71,7 @@ pub(super) fn spawn(
     plans: watch::Receiver<Arc<Plan>>,
     requests: mpsc::Receiver<Request>,
     links: LinksCell,
+    paths: Arc<SharedPaths>,
     packet_runtime: Handle,
     metrics: OverlayMetrics,
 ) -> io::Result<()> {
@@ -80,6 +82,7 @@ pub(super) fn spawn(
         plans,
         requests,
         links,
+        paths,
         metrics,
         on_bridges,
         host,
@@ -97,6 +100,7 @@ struct Worker {
     plans: watch::Receiver<Arc<Plan>>,
     requests: mpsc::Receiver<Request>,
     links: LinksCell,
+    paths: Arc<SharedPaths>,
     metrics: OverlayMetrics,
     /// Running containers of Docker Engine with their network namespaces, until there is a plan by which they can be
     /// taken over.
@@ -116,14 +120,38 @@ struct DataPlane {
     host: HostNamespace,
     router: Router,
     tunnel: Tunnel,
+    paths: KernelPaths,
     dns: DnsServers,
 }
 
-/// Waits until the machine's packet rules have changed. Cancel safe.
-async fn rules_changed(open: &mut Option<DataPlane>) -> &HostNamespace {
-    let Some(DataPlane { host, .. }) = open else { return std::future::pending().await };
-    host.changes.changed().await;
-    host
+impl DataPlane {
+    async fn apply_to_router(&mut self, node: NodeId, plan: &Plan, is_resync: bool) -> io::Result<()> {
+        if is_resync {
+            self.tunnel.repair()?;
+            self.router.bring_up_tunnel().await?;
+            if let Some(egress) = self.router.egress.values().next() {
+                self.host.connect_egress(&self.router, node, egress).await?;
+            }
+        }
+        self.router.apply(plan, is_resync).await
+    }
+}
+
+/// The reason why the data plane needs attention.
+enum Wakeup {
+    /// The machine's packet rules have changed.
+    Rules,
+    Paths,
+}
+
+/// Waits until the data plane needs attention. Cancel safe.
+async fn wakeup(open: &mut Option<DataPlane>) -> (&mut DataPlane, Wakeup) {
+    let Some(open) = open else { return std::future::pending().await };
+    let wakeup = tokio::select! {
+        () = open.host.changes.changed() => Wakeup::Rules,
+        () = open.paths.wait() => Wakeup::Paths,
+    };
+    (open, wakeup)
 }
 
 impl Worker {
@@ -142,11 +170,14 @@ impl Worker {
                     self.reconcile_or_log().await;
                 }
                 () = sleep_until(self.next_resync.unwrap_or_else(Instant::now)), if self.next_resync.is_some() => self.reconcile_or_log().await,
-                host = rules_changed(&mut self.open) => {
-                    if let Err(error) = host.restore_rules(self.node).await {
-                        tracing::warn!(%error, "failed to restore the packet rules for bridges");
+                (open, wakeup) = wakeup(&mut self.open) => match wakeup {
+                    Wakeup::Paths => open.paths.flush(&mut open.router, &open.tunnel, false).await,
+                    Wakeup::Rules => {
+                        if let Err(error) = open.host.restore_rules(self.node).await {
+                            tracing::warn!(%error, "failed to restore the packet rules for bridges");
+                        }
                     }
-                }
+                },
             }
         }
     }
@@ -179,14 +210,11 @@ impl Worker {
         self.open().await?;
         let Some(open) = &mut self.open else { return Ok(()) };
         open.dns.apply(&plan);
-        if is_resync {
-            open.tunnel.repair()?;
-            open.router.bring_up_tunnel().await?;
-            if let Some(egress) = open.router.egress.values().next() {
-                open.host.connect_egress(&open.router, node, egress).await?;
-            }
-        }
-        open.router.apply(&plan, is_resync).await?;
+        open.paths.prepare(&plan, &mut open.router, &open.host, is_resync).await;
+        let applied = open.apply_to_router(node, &plan, is_resync).await;
+        // A removed node is shut out even if something else has failed.
+        open.paths.flush(&mut open.router, &open.tunnel, true).await;
+        applied?;
         open.dns.start_on_gateways(&plan)?;
         for (task, namespace) in self.on_bridges.extract_if(.., |task, _| plan.is_attached(*task)) {
             // Several engine versions (23.0.11, 25.0.5 and later, 26.0 and 26.1.0 to 26.1.2) forward no DNS queries for
@@ -208,15 +236,18 @@ impl Worker {
         if self.open.is_none() {
             let host = HostNamespace::new(self.host.clone()).await?;
             let mut router = Router::open(self.node).await?;
-            let tunnel = Tunnel::start(
+            let paths = KernelPaths::new(self.node, self.paths.clone(), self.metrics.clone());
+            let streams = Streams::new(
                 self.packet_runtime.clone(),
                 self.plans.clone(),
                 self.links.clone(),
                 self.metrics.clone(),
-            )?;
+                paths.sender(),
+            );
+            let tunnel = Tunnel::start(Arc::new(streams))?;
             router.bring_up_tunnel().await?;
             let dns = DnsServers::new(self.plans.clone(), self.host.clone());
-            self.open = Some(DataPlane { host, router, tunnel, dns });
+            self.open = Some(DataPlane { host, router, tunnel, paths, dns });
         }
         self.open.as_mut().ok_or_else(|| io::ErrorKind::NotFound.into())
     }
@@ -333,7 +364,12 @@ impl Worker {
         self.next_resync = None;
         if namespace::exists(self.node) {
             let host = match self.open.take() {
-                Some(open) => open.host,
+                Some(open) => {
+                    if let Err(error) = remove_devices(&open.router).await {
+                        tracing::warn!(%error, "failed to remove the devices for other nodes");
+                    }
+                    open.host
+                }
                 None => HostNamespace::new(self.host.clone()).await?,
             };
             if let Err(error) = host.close(self.node).await {

@@ -4,7 +4,7 @@
 //! once, with a header that tells how to split them. They travel between nodes in this form, and the other node's
 //! kernel splits them. Source: Linux, `Documentation/networking/tuntap.rst`; virtio 1.2, section 5.1.6.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
@@ -30,13 +30,6 @@ struct IfReq {
     name: [c_char; libc::IFNAMSIZ],
     flags: c_short,
     rest: [u8; 22],
-}
-
-/// Disables reverse path filtering on the interface, which must be in this thread's network namespace. The daemon
-/// already checks source addresses, so this saves a route lookup per packet.
-pub(super) fn disable_rp_filter() -> io::Result<()> {
-    let set = |setting, value| fs::write(format!("/proc/sys/net/ipv4/conf/{NAME}/{setting}"), value);
-    set("rp_filter", "0").and(set("accept_local", "1"))
 }
 
 /// Opens the interface in this thread's network namespace. It is created if it does not exist, and stays after the

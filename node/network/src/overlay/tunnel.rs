@@ -1,20 +1,24 @@
-//! The overlay's data plane: tunnels IP packets between two nodes' routers over their encrypted link, without another
+//! The path that always works: tunnels IP packets between two nodes' routers over their encrypted link, without another
 //! open port.
 //!
 //! Each node opens a stream to every node that it sends to. Each packet on it is preceded by its length in two bytes,
 //! big-endian, and by the header for offloaded work (see [`super::tun`]). Packets are dropped when queues are full, as
-//! in any network, so that senders slow down.
+//! in any network, so that senders slow down. A packet that begins with [`SIGNAL`] is a message about faster paths.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use shoal_control::overlay::Plan;
-use shoal_protocol::NodeId;
+use shoal_control::overlay::paths::{Candidate, Event};
+use shoal_control::token_bucket::TokenBucket;
+use shoal_protocol::overlay_path::Signal;
+use shoal_protocol::{NodeId, Time, codec};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, BufWriter, Interest};
 use tokio::runtime::Handle;
@@ -24,6 +28,7 @@ use tokio::time::timeout;
 
 use super::tun::{self, HEADER_BYTES};
 use super::{Incoming, LinksCell, OverlayMetrics};
+use crate::kernel::route_mtu;
 
 /// Upper bound on packets that wait for one node: 8 MiB if all have the maximum size.
 const QUEUE_MAX: usize = 128;
@@ -37,13 +42,81 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 /// Size of the buffers for reading from and writing to a stream, in bytes.
 const BUFFER_BYTES: usize = 128 * 1024;
 
-/// The tasks that carry packets. Dropping this stops them.
-pub(super) struct Tunnel {
+/// First byte of a signal. No version of IP begins with it.
+const SIGNAL: u8 = 0;
+
+/// Limit on the signals of one node: a burst, then one for each interval. Further ones are dropped.
+const SIGNAL_BURST: u32 = 16;
+const SIGNAL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Least time between two reports that packets for a node take the stream.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What the tasks that carry packets share.
+pub(super) struct Streams {
+    /// Runtime of these tasks, whose threads are in the machine's own network namespace.
     runtime: Handle,
-    tun: Arc<AsyncFd<OwnedFd>>,
     plans: watch::Receiver<Arc<Plan>>,
     links: LinksCell,
     metrics: OverlayMetrics,
+    /// Takes signals and reports of traffic. Both are repeated, so they may be dropped.
+    paths: mpsc::Sender<Event>,
+    queues: Mutex<BTreeMap<NodeId, mpsc::Sender<Bytes>>>,
+    signal_limits: Mutex<BTreeMap<NodeId, TokenBucket>>,
+    started: Instant,
+}
+
+impl Streams {
+    pub(super) fn new(
+        runtime: Handle,
+        plans: watch::Receiver<Arc<Plan>>,
+        links: LinksCell,
+        metrics: OverlayMetrics,
+        paths: mpsc::Sender<Event>,
+    ) -> Self {
+        Self {
+            runtime,
+            plans,
+            links,
+            metrics,
+            paths,
+            queues: Mutex::default(),
+            signal_limits: Mutex::default(),
+            started: Instant::now(),
+        }
+    }
+
+    /// Queues a packet for a node, and opens a stream if there is none.
+    fn send(&self, node: NodeId, packet: Bytes) {
+        let mut queues = self.queues.lock();
+        let queue = queues.entry(node).or_insert_with(|| mpsc::channel(1).0);
+        if queue.is_closed() {
+            let (sender, packets) = mpsc::channel(QUEUE_MAX);
+            *queue = sender;
+            self.runtime.spawn(send_to_node(packets, node, self.links.clone(), self.metrics.clone()));
+        }
+        if queue.try_send(packet).is_err() {
+            self.metrics.congested.inc();
+        }
+    }
+
+    /// Passes a signal on, with the addresses that its link shows. Ignores one that this version cannot read.
+    fn receive_signal(&self, from: NodeId, frame: &[u8]) {
+        let limit = || TokenBucket::new(SIGNAL_BURST, SIGNAL_INTERVAL);
+        if !self.signal_limits.lock().entry(from).or_insert_with(limit).take(Time(0) + self.started.elapsed()) {
+            return;
+        }
+        let (Ok(signal), Some(links)) = (codec::decode_lenient(frame), self.links.get()) else { return };
+        let candidate = |address| Some(Candidate { address, mtu: route_mtu(address).ok()? });
+        let candidates = links.addresses(from).into_iter().filter_map(candidate).collect();
+        let _ = self.paths.try_send(Event::Signal(from, signal, candidates));
+    }
+}
+
+/// The tasks that carry packets. Dropping this stops them.
+pub(super) struct Tunnel {
+    streams: Arc<Streams>,
+    tun: Arc<AsyncFd<OwnedFd>>,
     sending: JoinHandle<()>,
     /// The newest incoming stream of each node.
     receiving: BTreeMap<NodeId, JoinHandle<()>>,
@@ -57,39 +130,36 @@ impl Drop for Tunnel {
 }
 
 impl Tunnel {
-    /// Opens the interface for packets to other nodes, which are carried on `runtime`. The router still has to bring
-    /// the interface up.
-    pub(super) fn start(
-        runtime: Handle,
-        plans: watch::Receiver<Arc<Plan>>,
-        links: LinksCell,
-        metrics: OverlayMetrics,
-    ) -> io::Result<Self> {
-        let entered = runtime.enter();
+    /// Opens the interface for packets to other nodes. The router still has to bring it up.
+    pub(super) fn start(streams: Arc<Streams>) -> io::Result<Self> {
+        let entered = streams.runtime.enter();
         // SAFETY: the descriptor is owned, so it stays open and the same for as long as it is registered.
         let tun = Arc::new(unsafe { AsyncFd::register(tun::open()?) }.map_err(io::Error::from)?);
-        let sending = tokio::spawn(dispatch(tun.clone(), plans.clone(), links.clone(), metrics.clone()));
+        let sending = tokio::spawn(dispatch(tun.clone(), streams.clone()));
         drop(entered);
-        Ok(Self { runtime, tun, plans, links, metrics, sending, receiving: BTreeMap::new() })
+        Ok(Self { streams, tun, sending, receiving: BTreeMap::new() })
     }
 
     /// Opens the interface again if another program has removed it.
     pub(super) fn repair(&mut self) -> io::Result<()> {
         if self.sending.is_finished() {
-            let runtime = self.runtime.clone();
-            let plans = self.plans.clone();
-            *self = Self::start(runtime, plans, self.links.clone(), self.metrics.clone())?;
+            *self = Self::start(self.streams.clone())?;
         }
         Ok(())
+    }
+
+    /// Sends a signal to a node. It is dropped like a packet if the node cannot be reached.
+    pub(super) fn send_signal(&self, node: NodeId, signal: &Signal) {
+        let frame = codec::encode(signal).expect("a signal is far smaller than the limit of a frame");
+        self.streams.send(node, [&[0; HEADER_BYTES][..], &[SIGNAL], &frame].concat().into());
     }
 
     /// Receives the packets that another node sends on a stream, which replaces its earlier one.
     pub(super) fn receive(&mut self, from: NodeId, stream: Incoming) {
         let tun = self.tun.clone();
-        let plans = self.plans.clone();
-        let metrics = self.metrics.clone();
-        let receiving = self.runtime.spawn(async move {
-            if let Err(error) = receive(from, stream, &tun, &plans, &metrics).await {
+        let streams = self.streams.clone();
+        let receiving = self.streams.runtime.spawn(async move {
+            if let Err(error) = receive(from, stream, &tun, &streams).await {
                 tracing::debug!(node = %from, %error, "a stream of packets ended");
             }
         });
@@ -100,14 +170,9 @@ impl Tunnel {
 }
 
 /// Passes the router's packets on to the nodes that have the destination addresses.
-async fn dispatch(
-    tun: Arc<AsyncFd<OwnedFd>>,
-    plans: watch::Receiver<Arc<Plan>>,
-    links: LinksCell,
-    metrics: OverlayMetrics,
-) {
+async fn dispatch(tun: Arc<AsyncFd<OwnedFd>>, streams: Arc<Streams>) {
     let mut buffer = vec![0; HEADER_BYTES + usize::from(u16::MAX)];
-    let mut peers: BTreeMap<NodeId, mpsc::Sender<Bytes>> = BTreeMap::new();
+    let mut reported: BTreeMap<NodeId, Instant> = BTreeMap::new();
     loop {
         // Yields to the links' tasks during a flood of packets.
         tokio::task::consume_budget().await;
@@ -127,15 +192,11 @@ async fn dispatch(
             }
         };
         let Some((_, to)) = addresses(&buffer[HEADER_BYTES.min(length)..length]) else { continue };
-        let Some(node) = plans.borrow().node_of(to) else { continue };
-        let peer = peers.entry(node).or_insert_with(|| mpsc::channel(1).0);
-        if peer.is_closed() {
-            let (sender, packets) = mpsc::channel(QUEUE_MAX);
-            *peer = sender;
-            tokio::spawn(send_to_node(packets, node, links.clone(), metrics.clone()));
-        }
-        if peer.try_send(Bytes::copy_from_slice(&buffer[..length])).is_err() {
-            metrics.congested.inc();
+        let Some(node) = streams.plans.borrow().node_of(to) else { continue };
+        streams.send(node, Bytes::copy_from_slice(&buffer[..length]));
+        if reported.get(&node).is_none_or(|last| last.elapsed() >= REPORT_INTERVAL) {
+            reported.insert(node, Instant::now());
+            let _ = streams.paths.try_send(Event::Traffic(node));
         }
     }
 }
@@ -164,13 +225,8 @@ async fn send_to_node(mut packets: mpsc::Receiver<Bytes>, node: NodeId, links: L
 }
 
 /// Passes a node's packets on to the router. Packets whose source address does not belong to that node are dropped.
-async fn receive(
-    from: NodeId,
-    stream: Incoming,
-    tun: &AsyncFd<OwnedFd>,
-    plans: &watch::Receiver<Arc<Plan>>,
-    metrics: &OverlayMetrics,
-) -> io::Result<()> {
+async fn receive(from: NodeId, stream: Incoming, tun: &AsyncFd<OwnedFd>, streams: &Streams) -> io::Result<()> {
+    let Streams { plans, metrics, .. } = streams;
     let mut stream = BufReader::with_capacity(BUFFER_BYTES, stream);
     let mut buffer = vec![0; HEADER_BYTES + usize::from(u16::MAX)];
     loop {
@@ -184,6 +240,8 @@ async fn receive(
             // The kernel refuses malformed packets, and those for which it has no buffer.
             let _ = rustix::io::write(tun.get_ref(), &buffer[..length]);
             metrics.received.count(length - HEADER_BYTES);
+        } else if let [SIGNAL, frame @ ..] = &buffer[HEADER_BYTES..length] {
+            streams.receive_signal(from, frame);
         } else {
             metrics.forged.inc();
         }

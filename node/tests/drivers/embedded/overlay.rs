@@ -118,6 +118,10 @@ struct StreamCounter(Arc<AtomicUsize>);
 
 #[async_trait::async_trait]
 impl Links for StreamCounter {
+    fn addresses(&self, _node: NodeId) -> Vec<std::net::IpAddr> {
+        Vec::new()
+    }
+
     async fn open(&self, _node: NodeId) -> std::io::Result<Outgoing> {
         self.0.fetch_add(1, Ordering::Relaxed);
         Ok(Box::new(tokio::io::sink()))

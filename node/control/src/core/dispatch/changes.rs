@@ -29,6 +29,10 @@ impl Control {
             self.publish_status(); // earlier versions do not know all of its fields
             self.topology.mark_members();
         }
+        // The paths of packets depend on the members, the level and the key generation.
+        if changed.iter().any(|key| matches!(*key, Key::Node(_) | Key::LEVEL | Key::Cluster)) {
+            self.traffic.mark_stale();
+        }
         !changed.is_empty()
     }
 

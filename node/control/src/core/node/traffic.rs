@@ -11,6 +11,7 @@ use super::tasks::Tasks;
 use crate::core::event::Action;
 use crate::core::membership::nodes::Nodes;
 use crate::overlay;
+use crate::overlay::paths::PathPlan;
 use crate::routes::{self, RouteTable};
 use crate::store::Store;
 
@@ -64,7 +65,8 @@ impl Traffic {
             return None;
         }
         self.is_overlay_stale = false;
-        let plan = tasks.plan_networks(store, |node| nodes.health(node));
+        let mut plan = tasks.plan_networks(store, |node| nodes.health(node));
+        plan.paths = PathPlan::new(store, self.me, &plan, nodes.topology().is_star());
         if self.overlay.as_ref() == Some(&plan) {
             return None;
         }

@@ -1,0 +1,199 @@
+//! One path to one node: its endpoint, its MTU, and the probes that decide whether it is up.
+//!
+//! A path fails by a count of unanswered probes rather than by a time of silence, so a daemon that was paused does not
+//! blame the network.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use shoal_protocol::overlay_path::{Obstacle, PathKey, PathKind};
+use shoal_protocol::{NodeId, Time};
+
+/// Interval between probes. They are sent at its multiples, so that all paths share one wake-up.
+const PROBE_INTERVAL_MS: u64 = 1000;
+
+/// Interval between probes of full size on a path that is up.
+const FULL_SIZE_INTERVAL: Duration = Duration::from_secs(4);
+
+/// Delay before an unanswered probe is repeated on a path that is up.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// Number of unanswered probes in a row that take a path down.
+const PROBES_TO_FAIL: u32 = 8;
+
+/// Number of answered probes of full size in a row that bring a path up.
+const PROBES_TO_RECOVER: u32 = 4;
+
+/// Size of a small probe: the headers of IPv4 and ICMP.
+const SMALL_PROBE_BYTES: u16 = 28;
+
+/// Time that an endpoint gets before the next is tried or the operator is told. WireGuard repeats a handshake in 5 s.
+const ENDPOINT_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// The least MTU that IPv6 allows (RFC 8200). On a narrower route the machine fragments the outer packets.
+const MTU_MIN: u16 = 1280;
+
+/// An address at which a node may be reachable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Candidate {
+    /// The address of the machine, or of its NAT.
+    pub address: IpAddr,
+    /// MTU of this machine's route there, in bytes.
+    pub mtu: u16,
+}
+
+/// What the kernel has to know of a path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PathConfig {
+    /// The node at the other end.
+    pub node: NodeId,
+    /// The device that the path uses.
+    pub kind: PathKind,
+    /// The key of the other node's device.
+    pub key: PathKey,
+    /// Where packets are sent at first. WireGuard then follows the source of the packets that it receives.
+    pub endpoint: SocketAddr,
+    /// Changes whenever `endpoint` has to replace the one that the kernel has learnt.
+    pub attempt: u32,
+    /// Upper bound on the size of a container's packet in bytes.
+    pub mtu: u16,
+    /// True if containers' packets are sent on it. They are accepted in any case.
+    pub is_up: bool,
+}
+
+impl PathConfig {
+    /// Returns the address of the router at the other end.
+    pub fn router_address(&self) -> Ipv4Addr {
+        self.kind.router_address(self.node)
+    }
+
+    /// Returns whether a network's packets may be sent and accepted on this path.
+    pub fn may_carry(&self, is_encrypted: bool) -> bool {
+        match self.kind {
+            PathKind::Vxlan => !is_encrypted,
+            PathKind::WireGuard => true,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Path {
+    pub(super) config: PathConfig,
+    next_probe: Time,
+    next_full_size: Time,
+    /// Size of the last probe. Only a reply of that size answers it.
+    probe_bytes: u16,
+    unanswered: u32,
+    /// Number of answered probes of full size in a row, while the path is down.
+    answered: u32,
+    /// Time of the last reply while the path is down.
+    last_reply: Option<Time>,
+    /// Time since which the current endpoint is tried in vain.
+    tried_since: Time,
+    obstacle: Option<Obstacle>,
+}
+
+impl Path {
+    pub(super) fn new(config: PathConfig, first_probe: Time) -> Self {
+        Self {
+            config,
+            next_probe: first_probe,
+            next_full_size: first_probe,
+            probe_bytes: 0,
+            unanswered: 0,
+            answered: 0,
+            last_reply: None,
+            tried_since: first_probe,
+            obstacle: None,
+        }
+    }
+
+    pub(super) fn probe_due(&self) -> Time {
+        self.next_probe
+    }
+
+    pub(super) fn obstacle(&self) -> Option<Obstacle> {
+        self.obstacle
+    }
+
+    /// Returns the size of the probe to send now. A path that is down gets one of full size only after a reply.
+    pub(super) fn probe(&mut self, now: Time) -> u16 {
+        if self.config.is_up && self.unanswered >= PROBES_TO_FAIL {
+            *self = Self::new(PathConfig { is_up: false, ..self.config }, now);
+        }
+        if self.unanswered > 0 {
+            self.answered = 0;
+        }
+        let (is_full_size, next_probe) = if self.config.is_up {
+            (self.next_full_size <= now, now + RETRY_DELAY)
+        } else {
+            (self.unanswered == 0 && self.last_reply.is_some(), next_interval(next_interval(now)))
+        };
+        self.next_probe = next_probe;
+        self.unanswered = self.unanswered.saturating_add(1);
+        self.probe_bytes = if is_full_size { self.config.mtu } else { SMALL_PROBE_BYTES };
+        self.probe_bytes
+    }
+
+    pub(super) fn handle_reply(&mut self, bytes: u16, now: Time) {
+        if self.unanswered == 0 || bytes != self.probe_bytes {
+            return;
+        }
+        self.unanswered = 0;
+        let is_full_size = bytes >= self.config.mtu;
+        if is_full_size {
+            self.next_full_size = now + FULL_SIZE_INTERVAL;
+        }
+        if !self.config.is_up {
+            self.last_reply = Some(now);
+            self.answered += u32::from(is_full_size);
+            self.config.is_up = self.answered >= PROBES_TO_RECOVER;
+        }
+        self.obstacle.take_if(|_| self.config.is_up);
+        self.next_probe = if self.config.is_up { next_interval(now) } else { now };
+    }
+
+    /// Notes that the other daemon still offers this path. If it has been down for a while, the network is to blame.
+    pub(super) fn handle_offer(&mut self, port: u16, candidates: &[Candidate], now: Time) {
+        if self.config.is_up {
+            return;
+        }
+        let has_timed_out = now.since(self.tried_since) >= ENDPOINT_TIMEOUT;
+        let has_replies = self.last_reply.is_some_and(|reply| now.since(reply) < ENDPOINT_TIMEOUT);
+        if has_timed_out {
+            self.obstacle =
+                Some(if has_replies { Obstacle::TooLarge(self.config.mtu) } else { Obstacle::Blocked(port) });
+        }
+        let current = candidates.iter().position(|candidate| self.config.endpoint == (candidate.address, port).into());
+        if !has_replies
+            && (has_timed_out || current.is_none())
+            && let Some(next) = current.and_then(|current| candidates.get(current + 1)).or(candidates.first())
+        {
+            self.config.endpoint = (next.address, port).into();
+            self.config.attempt = self.config.attempt.wrapping_add(1);
+            self.tried_since = now;
+        }
+    }
+
+    /// Sets the MTU to that of the `networks`, or to what the routes of both machines leave room for.
+    pub(super) fn fit_mtu(&mut self, networks: u16, their_route: Option<u16>, candidates: &[Candidate]) {
+        let address = self.config.endpoint.ip();
+        let own = candidates.iter().find(|candidate| candidate.address == address).or(candidates.first());
+        let Some(own) = own else { return };
+        // A daemon that has just started does not know its route yet. What its predecessor said still holds.
+        if their_route.is_none() && self.config.is_up {
+            return;
+        }
+        let ip_and_udp = if address.is_ipv4() { 28 } else { 48 };
+        let header = match self.config.kind {
+            PathKind::Vxlan => 22, // with the inner Ethernet header
+            PathKind::WireGuard => 32,
+        };
+        let room = own.mtu.min(their_route.unwrap_or(u16::MAX)).saturating_sub(ip_and_udp + header);
+        self.config.mtu = networks.min(room.max(MTU_MIN));
+    }
+}
+
+fn next_interval(now: Time) -> Time {
+    Time((now.0 + 1).next_multiple_of(PROBE_INTERVAL_MS))
+}

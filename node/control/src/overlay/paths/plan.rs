@@ -1,0 +1,65 @@
+//! Derives from the replicated state to which nodes there may be paths.
+
+use std::collections::BTreeMap;
+
+use shoal_protocol::overlay_path::PathKind;
+use shoal_protocol::spec::cluster::DATA_PATH_PORT;
+use shoal_protocol::{Level, NodeId};
+
+use crate::overlay::Plan;
+use crate::store::Store;
+
+/// The part of a node's plan that concerns paths.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PathPlan {
+    /// The members that share a network with this node. No other node's packets are accepted.
+    pub peers: BTreeMap<NodeId, PlannedPeer>,
+    /// True if paths are set up only where there is traffic.
+    pub is_on_demand: bool,
+    /// The cluster's key generation. WireGuard's key is replaced with it.
+    pub key_generation: Option<u64>,
+    /// The cluster's UDP port for VXLAN.
+    pub vxlan_port: u16,
+}
+
+/// What the networks that this node shares with another one need.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PlannedPeer {
+    /// The largest of their MTUs.
+    pub mtu: u16,
+    /// True if one of them has no encryption.
+    pub has_plain_network: bool,
+}
+
+impl PlannedPeer {
+    /// Returns whether a network could use this kind of path.
+    pub fn wants(&self, kind: PathKind) -> bool {
+        match kind {
+            PathKind::Vxlan => self.has_plain_network,
+            PathKind::WireGuard => true,
+        }
+    }
+}
+
+impl PathPlan {
+    /// Returns the paths for the networks of a plan. There are none while a node can be downgraded, since an older
+    /// daemon would leave the devices open to removed nodes.
+    pub fn new(store: &Store, me: NodeId, plan: &Plan, is_on_demand: bool) -> Self {
+        let cluster = store.cluster().filter(|_| store.level() >= Level::KERNEL_PATHS && !plan.networks.is_empty());
+        let Some(cluster) = cluster else { return Self::default() };
+        let mut peers: BTreeMap<NodeId, PlannedPeer> = BTreeMap::new();
+        for (node, _, network) in plan.remote_subnets().filter(|(node, ..)| store.node(*node).is_some()) {
+            let peer = peers.entry(node).or_default();
+            peer.mtu = peer.mtu.max(network.mtu);
+            peer.has_plain_network |= !network.is_encrypted;
+        }
+        // Routers with the same address could answer each other's probes, so they stay on the stream.
+        let address = |node: &NodeId| PathKind::WireGuard.router_address(*node);
+        let mut owners = BTreeMap::new();
+        peers.keys().chain([&me]).for_each(|node| *owners.entry(address(node)).or_insert(0) += 1);
+        peers.retain(|node, _| owners[&address(node)] == 1);
+        let port = u16::try_from(cluster.shown().data_path_port).ok().filter(|port| *port != 0);
+        let vxlan_port = port.unwrap_or(DATA_PATH_PORT as u16);
+        Self { peers, is_on_demand, key_generation: Some(cluster.key_generation), vxlan_port }
+    }
+}

@@ -1,0 +1,340 @@
+//! Carries out the decisions of [`shoal_control::overlay::paths`]: devices, their peers, probes and signals.
+//!
+//! The devices are in the router and their UDP sockets in the machine's network, so both outlive the daemon. A daemon
+//! that starts reads the paths back from the kernel, and changes only what differs.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use shoal_control::overlay::Plan;
+use shoal_control::overlay::paths::{Action, Event, PathConfig, Paths};
+use shoal_protocol::overlay_path::{Listener, Obstacle, Obstacles, PathKind};
+use shoal_protocol::{NodeId, Time};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+
+use super::bridge::HostNamespace;
+use super::router::{Block, KernelRoute, Router, blocks};
+use super::tunnel::Tunnel;
+use super::{OverlayMetrics, conntrack};
+use crate::kernel::link_by_name;
+
+mod device;
+mod probe;
+mod vxlan;
+mod wireguard;
+
+pub(super) use device::remove_devices;
+use device::{Device, Peer, Site, interface};
+use probe::ProbeSocket;
+use vxlan::Vxlan;
+use wireguard::WireGuard;
+
+/// Upper bound on events that wait for the router's thread, and on those handled at once. Further ones are dropped.
+const EVENTS_MAX: usize = 1024;
+
+/// Interval at which the devices' counters are added to the metrics.
+const COUNT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The daemon's settings for paths.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct PathSettings {
+    /// UDP port of WireGuard; 0 turns it off.
+    pub wireguard_port: u16,
+    /// True if the nodes reach each other by IPv6. A VXLAN device serves one family.
+    pub is_ipv6: bool,
+}
+
+/// What the router's thread shares with the rest of the daemon.
+#[derive(Debug, Default)]
+pub(super) struct SharedPaths {
+    pub(super) settings: OnceLock<PathSettings>,
+    pub(super) configs: Mutex<Vec<PathConfig>>,
+    pub(super) obstacles: watch::Sender<Obstacles>,
+}
+
+/// The paths of this node in the kernel.
+pub(super) struct KernelPaths {
+    node: NodeId,
+    decisions: Paths,
+    plan: Arc<Plan>,
+    started: Instant,
+    shared: Arc<SharedPaths>,
+    metrics: OverlayMetrics,
+    counted: Instant,
+    /// The port on which each device was last to be opened; `None` if it is not wanted.
+    ports: BTreeMap<PathKind, Option<u16>>,
+    devices: BTreeMap<PathKind, OpenDevice>,
+    /// Exists once there is a device.
+    probes: Option<ProbeSocket>,
+    sender: mpsc::Sender<Event>,
+    events: mpsc::Receiver<Event>,
+}
+
+struct OpenDevice {
+    device: Box<dyn Device>,
+    index: u32,
+    /// The peers that were set last.
+    peers: Vec<Peer>,
+    /// False if the kernel may have other peers than these.
+    is_synced: bool,
+    /// The counters that the metrics include.
+    counts: Option<[u64; 4]>,
+}
+
+impl KernelPaths {
+    pub(super) fn new(node: NodeId, shared: Arc<SharedPaths>, metrics: OverlayMetrics) -> Self {
+        let (sender, events) = mpsc::channel(EVENTS_MAX);
+        Self {
+            node,
+            decisions: Paths::new(node, Time(0)),
+            plan: Arc::default(),
+            started: Instant::now(),
+            shared,
+            metrics,
+            counted: Instant::now(),
+            ports: BTreeMap::new(),
+            devices: BTreeMap::new(),
+            probes: None,
+            sender,
+            events,
+        }
+    }
+
+    /// Returns a sender for what the streams of packets find.
+    pub(super) fn sender(&self) -> mpsc::Sender<Event> {
+        self.sender.clone()
+    }
+
+    /// Opens and removes devices for a plan, and gives the router the routes to set. A device that fails costs only its
+    /// paths, and is tried again at the next resync. [`KernelPaths::flush`] has to follow.
+    pub(super) async fn prepare(
+        &mut self,
+        plan: &Arc<Plan>,
+        router: &mut Router,
+        host: &HostNamespace,
+        is_resync: bool,
+    ) {
+        self.plan = plan.clone();
+        self.handle(Event::Plan(plan.paths.clone()));
+        let settings = self.shared.settings.get().copied().unwrap_or_default();
+        for kind in PathKind::ALL {
+            let is_wanted = plan.paths.peers.values().any(|peer| peer.wants(kind));
+            let port = match kind {
+                PathKind::Vxlan => is_wanted.then_some(plan.paths.vxlan_port),
+                // It is silent without peers, so it may stay for the next one.
+                PathKind::WireGuard => {
+                    (is_wanted || self.devices.contains_key(&kind)).then_some(settings.wireguard_port)
+                }
+            };
+            let port = port.filter(|port| *port != 0);
+            if self.ports.insert(kind, port) != Some(port) || is_resync {
+                let site = Site { node: self.node, router, host, is_ipv6: settings.is_ipv6 };
+                self.set_device(kind, port, &site).await;
+            }
+        }
+        router.kernel_routes = self.routes();
+    }
+
+    /// Waits for inputs and handles them. [`KernelPaths::flush`] has to follow. Cancel safe.
+    pub(super) async fn wait(&mut self) {
+        let due = self.started + self.decisions.poll_timeout().since(Time(0));
+        let first = tokio::select! {
+            event = self.events.recv() => event,
+            Some(()) = async { self.probes.as_ref()?.readable().await.ok() } => None,
+            () = sleep_until(due) => None,
+        };
+        let waiting = std::iter::from_fn(|| self.events.try_recv().ok()).take(EVENTS_MAX);
+        let replies = self.probes.iter().flat_map(|probes| probes.replies().take(EVENTS_MAX));
+        let events: Vec<Event> = first.into_iter().chain(waiting).chain(replies).chain([Event::Tick]).collect();
+        events.into_iter().for_each(|event| self.handle(event));
+    }
+
+    /// Brings the kernel up to date with the decisions, and performs their actions. Routes change first, so packets
+    /// have left a path when its peer is removed.
+    pub(super) async fn flush(&mut self, router: &mut Router, tunnel: &Tunnel, has_new_plan: bool) {
+        let configs = self.decisions.configs();
+        let earlier = self.shared.configs.lock().clone();
+        if has_new_plan || configs != earlier {
+            if let Err(error) = router.set_kernel_routes(&self.plan, self.routes()).await {
+                tracing::warn!(%error, "failed to change the routes to other nodes");
+            }
+            self.set_peers(&configs).await;
+            log_changes(&earlier, &configs);
+            self.metrics.set_paths(&configs);
+            *self.shared.configs.lock() = configs;
+        }
+        while let Some(action) = self.decisions.poll_action() {
+            match action {
+                Action::Send(node, signal) => tunnel.send_signal(node, &signal),
+                Action::Probe(address, bytes) => self.probes.iter().for_each(|probes| probes.send(address, bytes)),
+                Action::ListConnections => self.list_connections(),
+                Action::ReplaceKey => self.replace_key().await,
+            }
+        }
+        let obstacles = self.decisions.obstacles();
+        if *self.shared.obstacles.borrow() != obstacles {
+            self.shared.obstacles.send_replace(obstacles);
+        }
+        if self.counted.elapsed() >= COUNT_INTERVAL {
+            self.count_traffic(router).await;
+        }
+    }
+
+    fn handle(&mut self, event: Event) {
+        self.decisions.handle_event(event, Time(0) + self.started.elapsed());
+    }
+
+    async fn set_device(&mut self, kind: PathKind, port: Option<u16>, site: &Site<'_>) {
+        let mut state = None;
+        if let Some(port) = port {
+            let Err(error) = self.open_device(kind, port, site).await else { return };
+            let obstacle = match error.raw_os_error() {
+                Some(libc::EOPNOTSUPP) => Obstacle::Unsupported,
+                Some(libc::EADDRINUSE | libc::EEXIST) => Obstacle::PortInUse(port),
+                _ => Obstacle::Failed,
+            };
+            if !self.shared.obstacles.borrow().contains_key(&(kind, obstacle)) {
+                tracing::info!(%kind, port, %error, "failed to set up a device; packets take a slower path");
+            }
+            state = Some(Err(obstacle));
+        }
+        self.devices.remove(&kind);
+        self.handle(Event::Device(kind, state));
+        // A device that this daemon does not manage would go on accepting packets from removed nodes.
+        if let Err(error) = site.remove(kind).await {
+            tracing::warn!(%kind, %error, "failed to remove a device");
+        }
+    }
+
+    async fn open_device(&mut self, kind: PathKind, port: u16, site: &Site<'_>) -> std::io::Result<()> {
+        let mut device: Box<dyn Device> = match kind {
+            PathKind::Vxlan => Box::new(Vxlan::open(site, port).await?),
+            PathKind::WireGuard => Box::new(WireGuard::open(site, port).await?),
+        };
+        let index = site.bring_up(kind).await?;
+        if self.probes.is_none() {
+            self.probes = Some(ProbeSocket::open()?);
+        }
+        self.handle(Event::Device(kind, Some(Ok(Listener { port, key: device.key() }))));
+        let earlier = self.devices.remove(&kind).filter(|earlier| earlier.index == index);
+        if earlier.is_none() {
+            self.adopt(kind, index, device.as_mut(), site.router).await?;
+        }
+        let (peers, counts) = earlier.map(|earlier| (earlier.peers, earlier.counts)).unwrap_or_default();
+        self.devices.insert(kind, OpenDevice { device, index, peers, is_synced: false, counts });
+        Ok(())
+    }
+
+    /// Tells the decisions of the paths that an earlier daemon has left. One is up if a route to containers uses it.
+    async fn adopt(
+        &mut self,
+        kind: PathKind,
+        index: u32,
+        device: &mut dyn Device,
+        router: &Router,
+    ) -> std::io::Result<()> {
+        let plan = self.plan.clone();
+        let routes = router.routes_through(index).await?;
+        let found = device.peers().await?;
+        for node in plan.paths.peers.keys().copied() {
+            let address: Block = (kind.router_address(node).into(), 32);
+            let peer = found.iter().find(|peer| peer.blocks.contains(&address));
+            let (Some(peer), Some(route)) = (peer, routes.get(&address)) else { continue };
+            let Some(endpoint) = peer.endpoint else { continue };
+            let is_up = routes.keys().any(|(first, _)| plan.node_of(*first) == Some(node));
+            self.handle(Event::Found(PathConfig {
+                node,
+                kind,
+                key: peer.key,
+                endpoint,
+                attempt: 0,
+                mtu: route.mtu,
+                is_up,
+            }));
+        }
+        Ok(())
+    }
+
+    /// Returns the routes to the other routers on all paths, and to containers on the best one.
+    fn routes(&self) -> BTreeMap<Block, KernelRoute> {
+        let to_routers = self.decisions.configs().into_iter().map(|path| ((path.router_address().into(), 32), path));
+        let to_containers = self.plan.remote_subnets().flat_map(|(node, subnet, network)| {
+            let best = self.decisions.best(node, network.is_encrypted);
+            blocks(subnet, network.ipv6).filter_map(move |block| Some((block, best?)))
+        });
+        let route = |(block, path): (Block, PathConfig)| {
+            let gateway =
+                (path.kind == PathKind::Vxlan).then(|| vxlan::next_hop(path.router_address(), block.0.is_ipv6()));
+            Some((block, KernelRoute { interface: self.devices.get(&path.kind)?.index, gateway, mtu: path.mtu }))
+        };
+        to_routers.chain(to_containers).filter_map(route).collect()
+    }
+
+    async fn set_peers(&mut self, configs: &[PathConfig]) {
+        for (kind, open) in &mut self.devices {
+            let peers = Peer::all(&self.plan, configs.iter().filter(|path| path.kind == *kind));
+            if open.is_synced && peers == open.peers {
+                continue;
+            }
+            let result = open.device.set_peers(&peers, &open.peers).await;
+            open.is_synced = result.is_ok();
+            match result {
+                Ok(()) => open.peers = peers,
+                Err(error) => tracing::warn!(%kind, %error, "failed to set the peers of a device"),
+            }
+        }
+    }
+
+    fn list_connections(&self) {
+        let plan = self.plan.clone();
+        let sender = self.sender();
+        let dump = conntrack::Dump::of_all();
+        // The table may be large, and this thread also answers DNS.
+        tokio::task::spawn_blocking(move || match dump.and_then(conntrack::Dump::sources) {
+            Ok(sources) => {
+                let nodes = sources.into_iter().filter_map(|address| plan.node_of(address)).collect();
+                let _ = sender.try_send(Event::Connections(nodes)); // or else at the next interval
+            }
+            Err(error) => tracing::warn!(%error, "failed to list connections; unused paths stay open"),
+        });
+    }
+
+    async fn replace_key(&mut self) {
+        let kind = PathKind::WireGuard;
+        let (Some(open), Some(&Some(port))) = (self.devices.get_mut(&kind), self.ports.get(&kind)) else { return };
+        match open.device.replace_key().await {
+            Ok(key) => self.handle(Event::Device(kind, Some(Ok(Listener { port, key })))),
+            Err(error) => tracing::warn!(%error, "failed to replace the WireGuard key"),
+        }
+    }
+
+    async fn count_traffic(&mut self, router: &Router) {
+        self.counted = Instant::now();
+        for (kind, open) in &mut self.devices {
+            let link = link_by_name(router.handle(), interface(*kind)).await.ok().flatten();
+            let Some(counts) = link.as_ref().and_then(device::counts) else { continue };
+            let earlier = open.counts.replace(counts).unwrap_or(counts);
+            let [sent_packets, sent_bytes, received_packets, received_bytes] =
+                std::array::from_fn(|counter| counts[counter].saturating_sub(earlier[counter]));
+            self.metrics.sent.add(sent_packets, sent_bytes);
+            self.metrics.received.add(received_packets, received_bytes);
+        }
+    }
+}
+
+fn log_changes(earlier: &[PathConfig], current: &[PathConfig]) {
+    let up = |paths: &[PathConfig]| -> BTreeMap<_, _> {
+        paths.iter().filter(|path| path.is_up).map(|path| ((path.node, path.kind), path.mtu)).collect()
+    };
+    let earlier = up(earlier);
+    let current = up(current);
+    for ((node, kind), mtu) in current.iter().filter(|(path, _)| !earlier.contains_key(path)) {
+        tracing::info!(%node, %kind, mtu, "path is up");
+    }
+    for (node, kind) in earlier.keys().filter(|path| !current.contains_key(path)) {
+        tracing::info!(%node, %kind, "path is down");
+    }
+}

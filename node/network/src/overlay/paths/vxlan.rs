@@ -1,0 +1,190 @@
+//! The VXLAN device (RFC 7348), for networks without encryption.
+//!
+//! VXLAN does not tell who sent a frame, and the outer source address proves little: every container of a node can send
+//! UDP from it. So each peer is told a secret destination MAC address of its own, and a frame is accepted only if its
+//! source IP address belongs to the peer that knows this one. None of them is the device's address, so the kernel
+//! drops such frames if the rules that accept them are gone.
+
+use std::fmt::Write;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use async_trait::async_trait;
+use futures::TryStreamExt;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
+use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage};
+use rtnetlink::{Handle, LinkUnspec, LinkVxlan};
+use shoal_protocol::overlay_path::{PathKey, PathKind};
+
+use super::device::{Device, FoundPeer, Peer, Site, interface, random_secret};
+use crate::kernel::{self, ignore_errno, link_by_name, nft, os_error};
+
+/// The VXLAN network identifier, far from those that Docker and flannel count up from.
+const VNI: u32 = 0x73_686c;
+
+pub(super) struct Vxlan {
+    handle: Handle,
+    index: u32,
+    port: u16,
+    is_ipv6: bool,
+    secret: PathKey,
+}
+
+/// An entry of the neighbour table, from a next hop to its MAC address, or of the forwarding database, from that to the
+/// other machine.
+type Entry = (AddressFamily, IpAddr, [u8; 6]);
+
+impl Vxlan {
+    /// Opens the device. It is created if there is none with these settings.
+    pub(super) async fn open(site: &Site<'_>, port: u16) -> io::Result<Self> {
+        let name = interface(PathKind::Vxlan);
+        let handle = site.router.handle().clone();
+        let mut device = Self { handle, index: 0, port, is_ipv6: site.is_ipv6, secret: PathKey([0; 32]) };
+        if let Some(link) = link_by_name(&device.handle, name).await?
+            && let Some(secret) = device.stored_secret(&link)
+        {
+            return Ok(Self { index: link.header.index, secret, ..device });
+        }
+        site.remove(PathKind::Vxlan).await?;
+        // With a checksum, the receiver's network card and kernel can merge segments.
+        let link = LinkVxlan::new(name, VNI).port(port).learning(false).udp_csum(true);
+        site.create(if site.is_ipv6 { link.local6(Ipv6Addr::UNSPECIFIED) } else { link }.build()).await?;
+        device.index = kernel::link_index(&device.handle, name).await?.ok_or(io::ErrorKind::NotFound)?;
+        device.replace_key().await?;
+        nft(&rules(device.secret, &[])).await?;
+        Ok(device)
+    }
+
+    /// Returns the start of the device's alias, which keeps the settings and the secret for the next daemon.
+    fn alias_prefix(&self) -> String {
+        format!("port={} ipv6={} secret=", self.port, self.is_ipv6)
+    }
+
+    fn stored_secret(&self, link: &LinkMessage) -> Option<PathKey> {
+        let secret = link.attributes.iter().find_map(|attribute| match attribute {
+            LinkAttribute::IfAlias(alias) => alias.strip_prefix(&self.alias_prefix()),
+            _ => None,
+        });
+        hex::decode(secret?).ok()?.try_into().ok().map(PathKey)
+    }
+
+    async fn entries(&self) -> io::Result<Vec<(Entry, NeighbourMessage)>> {
+        let mut entries = Vec::new();
+        for family in [AddressFamily::Unspec, AddressFamily::Bridge] {
+            let mut request = self.handle.neighbours().get();
+            request.message_mut().header.family = family;
+            let found: Vec<NeighbourMessage> = request.execute().try_collect().await.map_err(os_error)?;
+            let own = found.into_iter().filter(|message| message.header.ifindex == self.index);
+            entries.extend(own.filter_map(|message| Some((parse_entry(&message)?, message))));
+        }
+        Ok(entries)
+    }
+
+    fn entries_for(&self, peer: &Peer) -> impl Iterator<Item = Entry> {
+        let mac = peer.path.key.mac();
+        let router = peer.path.router_address();
+        let machine = peer.path.endpoint.ip();
+        let entries = [
+            (machine.is_ipv6() == self.is_ipv6).then_some((AddressFamily::Bridge, machine, mac)),
+            Some((AddressFamily::Inet, next_hop(router, false), mac)),
+            kernel::has_ipv6().then_some((AddressFamily::Inet6, next_hop(router, true), mac)),
+        ];
+        entries.into_iter().flatten()
+    }
+}
+
+#[async_trait(?Send)]
+impl Device for Vxlan {
+    fn key(&self) -> PathKey {
+        self.secret
+    }
+
+    async fn replace_key(&mut self) -> io::Result<PathKey> {
+        let secret = random_secret()?;
+        let alias = LinkAttribute::IfAlias(self.alias_prefix() + &hex::encode(secret));
+        let link = LinkUnspec::new_with_index(self.index).append_extra_attribute(alias).build();
+        self.handle.link().set(link).execute().await.map_err(os_error)?;
+        self.secret = PathKey(secret);
+        Ok(self.secret)
+    }
+
+    async fn peers(&mut self) -> io::Result<Vec<FoundPeer>> {
+        let entries = self.entries().await?;
+        let of = |wanted| entries.iter().map(|(entry, _)| *entry).filter(move |(family, ..)| *family == wanted);
+        let peers = of(AddressFamily::Inet).map(|(_, router, mac)| {
+            let machine = of(AddressFamily::Bridge).find(|(.., other)| *other == mac);
+            let endpoint = machine.map(|(_, address, _)| (address, self.port).into());
+            FoundPeer { key: PathKey::from_mac(mac), endpoint, blocks: [(router, 32)].into() }
+        });
+        Ok(peers.collect())
+    }
+
+    async fn set_peers(&mut self, wanted: &[Peer], _earlier: &[Peer]) -> io::Result<()> {
+        nft(&rules(self.secret, wanted)).await?;
+        let mut missing: Vec<Entry> = wanted.iter().flat_map(|peer| self.entries_for(peer)).collect();
+        let neighbours = self.handle.neighbours();
+        for (entry, message) in self.entries().await? {
+            if let Some(position) = missing.iter().position(|wanted| *wanted == entry) {
+                missing.swap_remove(position);
+            } else {
+                ignore_errno(-libc::ENOENT, neighbours.del(message).execute().await)?;
+            }
+        }
+        for (family, address, mac) in missing {
+            let request = if family == AddressFamily::Bridge {
+                neighbours.add_bridge(self.index, &mac).destination(address).flags(NeighbourFlags::Own)
+            } else {
+                neighbours.add(self.index, address).link_local_address(&mac)
+            };
+            // An address that the kernel refuses fails its own probes, and must not cost the other peers their paths.
+            if let Err(error) = request.replace().execute().await {
+                tracing::debug!(%address, %error, "failed to add a VXLAN peer");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the gateway of routes to another router. It only selects the MAC address, and is never on the wire.
+pub(super) fn next_hop(router: Ipv4Addr, is_ipv6: bool) -> IpAddr {
+    if is_ipv6 { Ipv6Addr::from_bits((0xfe80 << 112) | u128::from(router.to_bits())).into() } else { router.into() }
+}
+
+fn parse_entry(message: &NeighbourMessage) -> Option<Entry> {
+    let mut address = None;
+    let mut mac = None;
+    for attribute in &message.attributes {
+        match attribute {
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(found)) => address = Some(IpAddr::V4(*found)),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(found)) => address = Some(IpAddr::V6(*found)),
+            NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => address = kernel::parse_address(bytes),
+            NeighbourAttribute::LinkLocalAddress(bytes) => mac = bytes.as_slice().try_into().ok(),
+            _ => {}
+        }
+    }
+    // The kernel adds entries for multicast groups by itself.
+    Some((message.header.family, address.filter(|address| !address.is_multicast())?, mac?))
+}
+
+/// Returns the rules that accept each peer's frames from its own addresses, and drop all others.
+fn rules(secret: PathKey, peers: &[Peer]) -> String {
+    let mut text = "table netdev shoal {}\ndelete table netdev shoal\ntable netdev shoal {\n".to_owned();
+    let mut senders = Vec::new();
+    for (number, peer) in peers.iter().enumerate() {
+        let mac = secret.mac_for(peer.path.node).map(|byte| format!("{byte:02x}")).join(":");
+        senders.push(format!("{mac} : jump peer{number}"));
+        let _ = writeln!(text, "chain peer{number} {{");
+        for (first, prefix) in &peer.blocks {
+            let family = if first.is_ipv4() { "ip" } else { "ip6" };
+            let _ = writeln!(text, "{family} saddr {first}/{prefix} meta pkttype set host accept");
+        }
+        text.push_str("}\n");
+    }
+    let device = interface(PathKind::Vxlan);
+    let _ = writeln!(text, "chain senders {{ type filter hook ingress device \"{device}\" priority 0;");
+    if !senders.is_empty() {
+        let _ = writeln!(text, "ether daddr vmap {{ {} }}", senders.join(", "));
+    }
+    text + "drop\n}\n}\n"
+}

@@ -1,0 +1,159 @@
+//! The router's routes to other nodes. A change of path replaces a route in one step, so no packet finds none.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+
+use futures::TryStreamExt;
+use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
+};
+use shoal_control::overlay::Plan;
+
+use super::{Block, Router, blocks};
+use crate::kernel::{ESRCH, ignore_errno};
+
+/// Number of the kernel's main routing table.
+const MAIN_TABLE: u8 = 254;
+
+/// Metric of the routes that refuse packets, so that they come last. IPv6 routes have 1024 by default.
+const UNREACHABLE_METRIC: u32 = 2000;
+
+/// A route through a WireGuard or VXLAN device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::overlay) struct KernelRoute {
+    pub(in crate::overlay) interface: u32,
+    pub(in crate::overlay) gateway: Option<IpAddr>,
+    /// The path's MTU, which containers with a larger one learn by ICMP. No other route of the router has one.
+    pub(in crate::overlay) mtu: u16,
+}
+
+/// The target of a route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RouteTarget {
+    /// An interface: the TUN device, or one that leads to containers.
+    Link(u32),
+    Kernel(KernelRoute),
+    /// Refused as unreachable.
+    Unreachable,
+}
+
+impl Router {
+    /// Changes the routes that do not use the stream.
+    pub(in crate::overlay) async fn set_kernel_routes(
+        &mut self,
+        plan: &Plan,
+        routes: BTreeMap<Block, KernelRoute>,
+    ) -> io::Result<()> {
+        if routes == self.kernel_routes {
+            return Ok(());
+        }
+        self.kernel_routes = routes;
+        self.set_routes(plan).await
+    }
+
+    /// Reads the routes through a WireGuard or VXLAN device.
+    pub(in crate::overlay) async fn routes_through(&self, interface: u32) -> io::Result<BTreeMap<Block, KernelRoute>> {
+        let routes = self.routes().await?.into_iter().filter_map(|(block, target, _)| match target {
+            RouteTarget::Kernel(route) => (route.interface == interface).then_some((block, route)),
+            RouteTarget::Link(_) | RouteTarget::Unreachable => None,
+        });
+        Ok(routes.collect())
+    }
+
+    /// Adds a route for a block of addresses to an interface.
+    pub(in crate::overlay) async fn route_to(&self, block: Block, interface: u32) -> io::Result<()> {
+        self.add_route(block, RouteTarget::Link(interface)).await
+    }
+
+    pub(super) async fn set_routes(&self, plan: &Plan) -> io::Result<()> {
+        let networks = plan.networks.values().flat_map(|network| blocks(network.subnet, network.ipv6));
+        let mut wanted: BTreeMap<_, _> = networks.map(|block| (block, RouteTarget::Unreachable)).collect();
+        let remote = plan.remote_subnets().flat_map(|(_, subnet, network)| blocks(subnet, network.ipv6));
+        wanted.extend(remote.map(|block| (block, RouteTarget::Link(self.tunnel))));
+        wanted.extend(self.kernel_routes.iter().map(|(block, route)| (*block, RouteTarget::Kernel(*route))));
+        for (block, found, message) in self.routes().await? {
+            match wanted.get(&block) {
+                Some(target) if *target == found => drop(wanted.remove(&block)),
+                // They have the same metric, so the new one replaces it.
+                Some(target) if ![*target, found].contains(&RouteTarget::Unreachable) => {}
+                Some(_) | None => ignore_errno(ESRCH, self.handle.route().del(message).execute().await)?,
+            }
+        }
+        for (block, target) in wanted {
+            match self.add_route(block, target).await {
+                // Another program has removed the device, which the next resync repairs.
+                Err(error) if matches!(target, RouteTarget::Kernel(_)) => {
+                    tracing::debug!(?block, %error, "failed to add a route; using the stream");
+                    self.route_to(block, self.tunnel).await?;
+                }
+                other => other?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn add_route(&self, (first, prefix): Block, target: RouteTarget) -> io::Result<()> {
+        let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(first, prefix).map_err(io::Error::other)?;
+        let route = match target {
+            RouteTarget::Link(interface) => route.output_interface(interface).scope(RouteScope::Link),
+            RouteTarget::Unreachable => route.kind(RouteType::Unreachable).priority(UNREACHABLE_METRIC),
+            RouteTarget::Kernel(KernelRoute { interface, gateway, mtu }) => {
+                let mut route = match gateway {
+                    Some(gateway) => route.gateway(gateway).map_err(io::Error::other)?.onlink(),
+                    None => route.scope(RouteScope::Link),
+                };
+                route.get_mut().attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu.into())]));
+                route.output_interface(interface)
+            }
+        };
+        self.handle.route().add(route.build()).replace().execute().await.map_err(io::Error::other)
+    }
+
+    /// Reads the routes that [`Router::set_routes`] manages. Those to containers vanish with their interfaces instead.
+    async fn routes(&self) -> io::Result<Vec<(Block, RouteTarget, RouteMessage)>> {
+        let found = self.handle.route().get(RouteMessageBuilder::<IpAddr>::new().build()).execute();
+        let found: Vec<RouteMessage> = found.try_collect().await.map_err(io::Error::other)?;
+        let parsed = found.into_iter().filter_map(|message| parse(&message).map(|(block, to)| (block, to, message)));
+        Ok(parsed.filter(|(_, to, _)| !matches!(to, RouteTarget::Link(other) if *other != self.tunnel)).collect())
+    }
+}
+
+fn parse(message: &RouteMessage) -> Option<(Block, RouteTarget)> {
+    let header = &message.header;
+    // A dump also has the exceptions that the kernel caches for path MTUs.
+    let is_cached = header.flags.contains(RouteFlags::Cloned);
+    if header.protocol == RouteProtocol::Kernel || header.table != MAIN_TABLE || is_cached {
+        return None;
+    }
+    let ip = |address: &RouteAddress| match address {
+        RouteAddress::Inet(address) => Some(IpAddr::V4(*address)),
+        RouteAddress::Inet6(address) => Some(IpAddr::V6(*address)),
+        _ => None,
+    };
+    let mut first = None;
+    let mut interface = None;
+    let mut gateway = None;
+    let mut mtu = None;
+    for attribute in &message.attributes {
+        match attribute {
+            RouteAttribute::Destination(address) => first = ip(address),
+            RouteAttribute::Gateway(address) => gateway = ip(address),
+            RouteAttribute::Oif(index) => interface = Some(*index),
+            RouteAttribute::Metrics(metrics) => {
+                mtu = metrics.iter().find_map(|metric| match metric {
+                    RouteMetric::Mtu(bytes) => u16::try_from(*bytes).ok(),
+                    _ => None,
+                });
+            }
+            _ => {}
+        }
+    }
+    let target = match mtu {
+        _ if header.kind == RouteType::Unreachable => RouteTarget::Unreachable,
+        Some(mtu) => RouteTarget::Kernel(KernelRoute { interface: interface?, gateway, mtu }),
+        None => RouteTarget::Link(interface?),
+    };
+    Some(((first?, header.destination_prefix_length), target))
+}

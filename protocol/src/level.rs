@@ -60,6 +60,9 @@ impl Level {
     /// From this level on, volumes can have a standby copy ([`crate::volume`]).
     pub const STANDBY: Level = Level(4);
 
+    /// From this level on, the kernel carries the packets of overlay networks ([`crate::overlay_path`]).
+    pub const KERNEL_PATHS: Level = Level(4);
+
     /// From this level on, a service is pinned to the image that its tag resolved to
     /// ([`crate::spec::ContainerSpec::resolved_images`]).
     pub const RESOLVED_IMAGES: Level = Level(4);

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
+use shoal_control::overlay::paths;
 use shoal_api::snapshot::source::Source;
 use shoal_api::snapshot::status::{LeaseFacts, LinkFacts, NodeFacts, StatusFacts};
 use shoal_api::{
@@ -26,6 +27,7 @@ use shoal_control::core::standby::with_facts;
 use shoal_control::core::{Control, Event};
 use shoal_control::findings::Findings;
 use shoal_control::http;
+use shoal_control::findings::Findings;
 use shoal_control::findings::Findings;
 use shoal_control::findings::Findings;
 use shoal_control::renewal::Validity;
@@ -246,6 +248,7 @@ impl SnapshotBackend for NodeBackend {
                 findings.problem("key-rotation", message);
             }
             let health = |node| control.nodes().health(node);
+            paths::notes::check(control.store(), health, &mut findings);
             let routes = http::status::check(control.store(), health, control.cluster_time(now), &mut findings);
             let check = |facts: Facts<'_>| health::check(facts, now.wall, &mut findings);
             let standbys = with_facts(control.store(), control.nodes(), now.time, check);

@@ -47,7 +47,7 @@ pub struct ClusterSpec {
     /// Settings of HTTP routes. Docker's API lacks this field.
     #[serde(rename = "HTTP", skip_serializing_if = "Option::is_none")]
     pub http: Option<HttpSettings>,
-    /// The data path port of [`InitRequest`], only kept to be shown: tasks' traffic uses the port between nodes.
+    /// The data path port of [`InitRequest`]: the UDP port of VXLAN, for networks without encryption.
     #[serde(skip_serializing_if = "is_zero")]
     pub data_path_port: u32,
     /// The default policy for a task with data on a lost node: [`WAIT`] or [`RESCHEDULE`]. Empty in clusters from

@@ -15,6 +15,7 @@ pub mod core;
 pub mod dialer;
 pub mod discovery;
 pub mod drain;
+pub mod findings;
 pub mod flows;
 pub mod images;
 pub mod lease;

@@ -23,6 +23,7 @@ use shoal_containers::driver::{Driver, DriverError, ImageInfo, LogQuery, Process
 use shoal_containers::embedded::LazyStorage;
 use shoal_containers::moves::Moves;
 use shoal_control::core::{Control, Event};
+use shoal_control::findings::Findings;
 use shoal_control::renewal::Validity;
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
@@ -172,7 +173,7 @@ fn status(
             .collect(),
         level: store.level(),
         quarantined: store.quarantined().len(),
-        failures: control.warnings().into_iter().chain(control.overdue_rotation(now.time)).chain(troubles).collect(),
+        failures: control.warnings().into_iter().chain(troubles).collect(),
         notes,
         certificate: Validity { expires, lifetime },
         now: now.wall,
@@ -231,7 +232,12 @@ impl SnapshotBackend for NodeBackend {
                 let patience = control.nodes().patience(peer.node, now.time);
                 (peer.node, LinkFacts { address: peer.remote, round_trip: peer.round_trip, patience })
             };
-            status(control, &peers.into_iter().map(link).collect(), shells_say, certificate, now)
+            let report = status(control, &peers.into_iter().map(link).collect(), shells_say, certificate, now);
+            let mut findings = Findings::default();
+            if let Some(message) = control.overdue_rotation(now.time) {
+                findings.problem("key-rotation", message);
+            }
+            report.with(findings)
         })
         .await
     }

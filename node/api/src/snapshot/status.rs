@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use shoal_control::findings::Findings;
 use shoal_control::renewal::Validity;
 use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::value::NodeStatus;
@@ -103,6 +104,14 @@ impl StatusReport {
             services: Vec::new(),
             quarantined: facts.quarantined as u64,
         }
+    }
+
+    /// Adds the results of further checks.
+    #[must_use]
+    pub fn with(mut self, findings: Findings) -> Self {
+        self.warnings.extend(findings.problems.into_iter().map(|problem| problem.message));
+        self.notes.extend(findings.notes);
+        self
     }
 }
 

@@ -36,6 +36,7 @@ mod client;
 mod connector;
 mod download;
 mod endpoint;
+pub mod http;
 mod login;
 mod proxy;
 mod request;

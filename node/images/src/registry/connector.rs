@@ -83,7 +83,7 @@ impl Connector {
         }
     }
 
-    async fn connect_tls(&self, time_limit: Duration) -> io::Result<Box<dyn Stream>> {
+    pub(super) async fn connect_tls(&self, time_limit: Duration) -> io::Result<Box<dyn Stream>> {
         let host = &self.endpoint.host;
         let name =
             host.clone().try_into().map_err(|_| io::Error::other(format!("'{host}' is not a valid host name")))?;
@@ -95,26 +95,33 @@ impl Connector {
     }
 
     async fn connect_tcp(&self, port: u16, time_limit: Duration) -> io::Result<TcpStream> {
-        let mut tcp = HttpConnector::new();
-        // hyper-util divides this among the addresses of a family, so a dead address leaves time for the others.
-        tcp.set_connect_timeout(Some(time_limit));
-        tcp.set_happy_eyeballs_timeout(Some(HAPPY_EYEBALLS_DELAY));
-        tcp.set_nodelay(true);
-        // A registry may take minutes to send the first byte of a blob. Keepalive detects a dead one sooner.
-        tcp.set_keepalive(Some(KEEPALIVE));
-        tcp.set_keepalive_interval(Some(KEEPALIVE));
-        tcp.set_keepalive_retries(Some(KEEPALIVE_PROBES_MAX));
-        let target = uri(&self.endpoint.host, port)?;
-        let Some(proxy) = &self.proxy else { return timeout(time_limit, dial(tcp, target)).await? };
-        let mut tunnel = Tunnel::new(uri(&proxy.host, proxy.port)?, tcp);
-        if let Some(authorization) = &proxy.authorization {
-            tunnel = tunnel.with_auth(authorization.clone());
-        }
-        let stream = timeout(time_limit, dial(tunnel, target)).await?;
-        stream.map_err(|error| {
-            io::Error::other(format!("proxy {proxy:?}: {error}; check HTTPS_PROXY and the proxy's log"))
-        })
+        connect_tcp(&self.endpoint.host, port, self.proxy.as_ref(), time_limit).await
     }
+}
+
+pub(super) async fn connect_tcp(
+    host: &str,
+    port: u16,
+    proxy: Option<&Proxy>,
+    time_limit: Duration,
+) -> io::Result<TcpStream> {
+    let mut tcp = HttpConnector::new();
+    // hyper-util divides this among the addresses of a family, so a dead address leaves time for the others.
+    tcp.set_connect_timeout(Some(time_limit));
+    tcp.set_happy_eyeballs_timeout(Some(HAPPY_EYEBALLS_DELAY));
+    tcp.set_nodelay(true);
+    // A registry may take minutes to send the first byte of a blob. Keepalive detects a dead one sooner.
+    tcp.set_keepalive(Some(KEEPALIVE));
+    tcp.set_keepalive_interval(Some(KEEPALIVE));
+    tcp.set_keepalive_retries(Some(KEEPALIVE_PROBES_MAX));
+    let target = uri(host, port)?;
+    let Some(proxy) = proxy else { return timeout(time_limit, dial(tcp, target)).await? };
+    let mut tunnel = Tunnel::new(uri(&proxy.host, proxy.port)?, tcp);
+    if let Some(authorization) = &proxy.authorization {
+        tunnel = tunnel.with_auth(authorization.clone());
+    }
+    let stream = timeout(time_limit, dial(tunnel, target)).await?;
+    stream.map_err(|error| io::Error::other(format!("proxy {proxy:?}: {error}; check HTTPS_PROXY and the proxy's log")))
 }
 
 async fn dial<C>(mut connector: C, target: Uri) -> io::Result<TcpStream>

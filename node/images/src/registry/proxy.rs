@@ -96,14 +96,16 @@ fn parse(text: &str) -> Result<Proxy, String> {
         return Err("HTTPS_PROXY has an unsupported scheme; use a proxy with http://".to_owned());
     }
     let authority = uri.authority().map_or("", |authority| authority.as_str());
-    let (login, address) =
-        authority.rsplit_once('@').map_or((None, authority), |(login, address)| (Some(login), address));
+    let (authorization, address) = split_login(authority);
     let (host, port) = split(address);
-    let authorization = login.map(|login| {
-        let login = if login.contains(':') { login.to_owned() } else { format!("{login}:") };
-        basic_header(&percent_decode_str(&login).collect::<Vec<u8>>())
-    });
     Ok(Proxy { host, port: port.unwrap_or(PORT), authorization })
+}
+
+/// Splits `[USER[:PASSWORD]@]ADDRESS` into the header for basic authentication and the address.
+pub(super) fn split_login(authority: &str) -> (Option<HeaderValue>, &str) {
+    let Some((login, address)) = authority.rsplit_once('@') else { return (None, authority) };
+    let login = if login.contains(':') { login.to_owned() } else { format!("{login}:") };
+    (Some(basic_header(&percent_decode_str(&login).collect::<Vec<u8>>())), address)
 }
 
 #[cfg(test)]

@@ -38,18 +38,7 @@ pub(super) fn load_configs(directory: &Path) -> io::Result<TlsConfigs> {
             certificates.push(certificate.map_err(|error| unreadable(path, &error))?);
         }
     }
-    let found = rustls_native_certs::load_native_certs();
-    certificates.extend(found.certs);
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(certificates.iter().cloned());
-    if roots.is_empty() {
-        let why = found.errors.first().map_or_else(String::new, |error| format!(": {error}"));
-        return Err(io::Error::other(format!(
-            "this machine trusts no certificate authority{why} (install ca-certificates, or set SSL_CERT_FILE)"
-        )));
-    }
-    let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();
-    let verifier = Arc::new(SystemVerifier { webpki: webpki.map_err(io::Error::other)?, certificates });
+    let verifier = system_verifier(certificates)?;
     let builder = || client_builder().dangerous().with_custom_certificate_verifier(verifier.clone());
     let others = Arc::new(with_http1(builder().with_no_client_auth()));
     let registry = match paths.iter().find(|path| path.extension().is_some_and(|extension| extension == "cert")) {
@@ -64,6 +53,27 @@ pub(super) fn load_configs(directory: &Path) -> io::Result<TlsConfigs> {
         None => others.clone(),
     };
     Ok(TlsConfigs { registry, others })
+}
+
+/// Returns a configuration that trusts the system's authorities and these certificates.
+pub(super) fn verified_config(certificates: Vec<CertificateDer<'static>>) -> io::Result<Arc<ClientConfig>> {
+    let builder = client_builder().dangerous().with_custom_certificate_verifier(system_verifier(certificates)?);
+    Ok(Arc::new(with_http1(builder.with_no_client_auth())))
+}
+
+fn system_verifier(mut certificates: Vec<CertificateDer<'static>>) -> io::Result<Arc<SystemVerifier>> {
+    let found = rustls_native_certs::load_native_certs();
+    certificates.extend(found.certs);
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(certificates.iter().cloned());
+    if roots.is_empty() {
+        let why = found.errors.first().map_or_else(String::new, |error| format!(": {error}"));
+        return Err(io::Error::other(format!(
+            "this machine trusts no certificate authority{why} (install ca-certificates, or set SSL_CERT_FILE)"
+        )));
+    }
+    let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();
+    Ok(Arc::new(SystemVerifier { webpki: webpki.map_err(io::Error::other)?, certificates }))
 }
 
 /// Lists the files of a directory by name; none if there is no such directory.

@@ -2,6 +2,8 @@
 //! v1.50, `SwarmSpec`, `SwarmInit`, `SwarmJoin`.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +17,9 @@ pub const NAME: &str = "default";
 
 /// Default data path port. Source: Docker.
 pub const DATA_PATH_PORT: u32 = 4789;
+
+/// The values that [`ClusterSpec::alert_delay`] may have.
+const ALERT_DELAYS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(86_400);
 
 /// The settings of a cluster. In an update, absent fields and zeros keep the present value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +49,16 @@ pub struct ClusterSpec {
     /// before 0.3, which reschedule. Docker's API lacks this field, so it is not shown there.
     #[serde(skip_serializing_if = "is_zero")]
     pub on_node_loss: String,
+    /// Name of the secret with the URL that is told of problems. In an update, an empty name removes the setting.
+    /// Docker's API lacks this field and the next two.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub alert_webhook: Option<String>,
+    /// Name of the secret with the URL that is requested regularly while there is no problem; removed likewise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub alert_heartbeat: Option<String>,
+    /// Nanoseconds for which a problem has to last, or to be over, until that is reported; 0 means a minute.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub alert_delay: u64,
 }
 
 /// The settings for the history of tasks.
@@ -137,6 +152,12 @@ impl ClusterSpec {
         Self { name: NAME.to_owned(), labels, raft, dispatcher, data_path_port: DATA_PATH_PORT, ..Self::default() }
     }
 
+    /// Returns the names of the secrets that settings refer to, each after the flag that sets it.
+    pub fn secrets(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let named = [("--alert-webhook", &self.alert_webhook), ("--alert-heartbeat", &self.alert_heartbeat)];
+        named.into_iter().filter_map(|(flag, name)| Some((flag, name.as_deref()?)))
+    }
+
     /// Refuses settings that have no effect here but that users would rely on.
     pub fn check(&self) -> Result<(), SpecError> {
         if !["", NAME].contains(&self.name.as_str()) {
@@ -147,6 +168,9 @@ impl ClusterSpec {
                 "OnNodeLoss '{}' is not known: expected {WAIT} or {RESCHEDULE}",
                 self.on_node_loss
             ));
+        }
+        if self.alert_delay != 0 && !ALERT_DELAYS.contains(&Duration::from_nanos(self.alert_delay)) {
+            return invalid("--alert-delay has to be between 1s and 24h");
         }
         let ca = &self.ca_config;
         for (is_given, what) in [
@@ -173,7 +197,11 @@ impl ClusterSpec {
         if !sent.on_node_loss.is_empty() {
             self.on_node_loss.clone_from(&sent.on_node_loss);
         }
+        let name = |new: &Option<String>, old: Option<String>| new.clone().or(old).filter(|name| !name.is_empty());
+        self.alert_webhook = name(&sent.alert_webhook, self.alert_webhook.take());
+        self.alert_heartbeat = name(&sent.alert_heartbeat, self.alert_heartbeat.take());
         let or = |new: u64, old: u64| if new == 0 { old } else { new };
+        self.alert_delay = or(sent.alert_delay, self.alert_delay);
         let new = &sent.raft;
         let old = &self.raft;
         self.raft = Raft {

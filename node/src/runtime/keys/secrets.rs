@@ -89,6 +89,13 @@ impl Member {
         self.decrypt_secret(id).map_err(AccessError::NotYet)
     }
 
+    /// Decrypts a secret that a setting of the cluster names, for this manager's own use.
+    pub(in crate::runtime) fn secret_by_name(&self, name: &str) -> Result<Content, String> {
+        self.ensure_can_decrypt().map_err(|error| error.to_string())?;
+        let found = self.control.store().objects(Kind::Secret).find(|(_, head, _)| head.name == name);
+        self.decrypt_secret(found.ok_or_else(|| format!("secret {name} does not exist"))?.0)
+    }
+
     /// Decrypts a secret. The caller has to check who may have it.
     fn decrypt_secret(&self, id: ObjectId) -> Result<Content, String> {
         let store = self.control.store();

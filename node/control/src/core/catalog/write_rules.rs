@@ -391,6 +391,7 @@ fn update_cluster(cluster: &ClusterObject, store: &Store, at: WriteVersion) -> R
     if current.index != cluster.index {
         return Err(WriteError::OutOfSequence);
     }
+    objects::check_named(cluster, current, store)?;
     let is_same_root = current.root_pem == cluster.root_pem;
     if is_same_root != (current.key_generation == cluster.key_generation)
         || !is_same_root && cluster.key_generation != current.key_generation + 1

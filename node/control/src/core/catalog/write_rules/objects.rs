@@ -13,7 +13,7 @@ use shoal_protocol::object::{self, FileSpec, Kind, Object, ObjectHead, SEAL_BYTE
 use shoal_protocol::settings::ClusterSettings;
 use shoal_protocol::spec::{NodeNetwork, ServiceSpec, SpecError};
 use shoal_protocol::subnet::Subnet;
-use shoal_protocol::value::Value;
+use shoal_protocol::value::{ClusterObject, Value};
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, ObjectId};
 
@@ -218,18 +218,36 @@ pub(super) fn remove(kind: Kind, id: ObjectId, store: &Store) -> Result<PlannedW
             Some(user) => Err(WriteError::Precondition(format!("network {id} is in use by {user}"))),
         };
     }
+    let name = store.object(kind, id).map_or_else(|| id.to_string(), |object| object.name.clone());
+    let settings = store.cluster().filter(|_| kind == Kind::Secret).map(ClusterObject::shown).unwrap_or_default();
+    if let Some((flag, _)) = settings.secrets().find(|(_, used)| *used == name) {
+        return Err(WriteError::Invalid(format!("secret '{name}' is in use by the cluster's setting {flag}")));
+    }
     let users: Vec<&str> =
         store.services().filter(|(_, _, spec)| uses(spec, kind, id)).map(|(_, _, spec)| spec.name.as_str()).collect();
     if users.is_empty() {
         return Ok(PlannedWrite::one(key, None, 0));
     }
     let services = if users.len() == 1 { "service" } else { "services" };
-    let name = store.object(kind, id).map_or_else(|| id.to_string(), |object| object.name.clone());
     Err(WriteError::Invalid(format!(
         "{} '{name}' is in use by the following {services}: {}",
         kind.name(),
         users.join(", ")
     )))
+}
+
+/// Checks that the secrets exist which the cluster's settings begin to name.
+pub(super) fn check_named(new: &ClusterObject, old: &ClusterObject, store: &Store) -> Result<(), WriteError> {
+    let old = old.shown();
+    for (flag, name) in new.shown().secrets().filter(|named| old.secrets().all(|before| before != *named)) {
+        if !store.objects(Kind::Secret).any(|(_, head, _)| head.name == name) {
+            // The value is not quoted, because the user may have given the secret's content.
+            let text =
+                format!("{flag} takes the name of a secret, and there is none of that name; see 'shoal secret create'");
+            return Err(WriteError::Invalid(text));
+        }
+    }
+    Ok(())
 }
 
 fn uses(spec: &ServiceSpec, kind: Kind, id: ObjectId) -> bool {

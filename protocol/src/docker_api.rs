@@ -28,7 +28,9 @@ pub use network::{Network, NetworkContainer, NetworkPeer, NetworkService, Networ
 pub use node::{Description, EngineDescription, ManagerStatus, Node, NodeState, NodeStatus, Plugin, Reachability};
 pub use object::{File, FileBody};
 pub use reachability::{NodeReachability, TaskReachability};
-pub use service::{Endpoint, JobStatus, Service, ServiceStatus, UpdateStatus, VirtualIp};
+pub use service::{
+    Endpoint, JobStatus, PlannedMove, RebalanceStatus, ScheduleStatus, Service, ServiceStatus, UpdateStatus, VirtualIp,
+};
 pub use stats::{
     BlockIo, BlockIoStats, ContainerStats, CpuStats, CpuUsage, InterfaceStats, MemoryStats, PidsStats, Throttling,
 };

@@ -51,6 +51,15 @@ impl Level {
     /// ([`crate::spec::volume_sharing`]).
     pub const DATA_RULES: Level = Level(4);
 
+    /// From this level on, a job can have a schedule ([`crate::value::Runs`]).
+    pub const SCHEDULES: Level = Level(4);
+
+    /// From this level on, a service's tasks can be spread again ([`crate::value::Rebalance`]).
+    pub const REBALANCING: Level = Level(4);
+
+    /// From this level on, a cluster can report its problems to a webhook ([`crate::value::Alerts`]).
+    pub const ALERTS: Level = Level(4);
+
     /// From this level on, a service is pinned to the image that its tag resolved to
     /// ([`crate::spec::ContainerSpec::resolved_images`]).
     pub const RESOLVED_IMAGES: Level = Level(4);

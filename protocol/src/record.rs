@@ -95,6 +95,9 @@ impl Key {
     /// The level of the cluster ([`crate::Level`]); absent while that is [`crate::Level::FIRST`].
     pub const LEVEL: Key = Key::Other { tag: 1, about: 0, part: 0 };
 
+    /// The alerts that were sent ([`crate::value::Alerts`]).
+    pub const ALERTS: Key = Key::Other { tag: 7, about: 0, part: 0 };
+
     /// Returns the key of a template that tasks of a service share. `hash` is that of its JSON: see
     /// [`crate::value::TemplateRef`].
     pub const fn template(service: ServiceId, hash: u128) -> Key {

@@ -35,7 +35,7 @@ impl Sub<Duration> for Time {
     }
 }
 
-/// A wall-clock time in nanoseconds since 1970, UTC. Only for people: no decision compares it.
+/// A wall-clock time in nanoseconds since 1970, UTC. For people and schedules: no lease depends on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct WallTime(pub u64);
 

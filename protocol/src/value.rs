@@ -21,10 +21,16 @@ use crate::time::WallTime;
 use crate::token::RoleGrant;
 use crate::write::outcome::Written;
 
+mod alerts;
 mod cluster;
+mod rebalance;
+mod runs;
 mod template_ref;
 
+pub use alerts::Alerts;
 pub use cluster::{ClusterObject, FORMER_ROOTS_MAX};
+pub use rebalance::{Rebalance, RebalanceState, TaskMove};
+pub use runs::{Rewind, Run, RunFailure, Runs};
 pub use template_ref::TemplateRef;
 
 /// The schema version that this version writes for every kind of body.
@@ -66,6 +72,8 @@ pub enum Value {
     Demand(Demand),
     /// The cluster's level, for [`Key::LEVEL`].
     Level(Level),
+    /// The alerts that were sent, for [`Key::ALERTS`].
+    Alerts(Alerts),
     /// JSON of a [`crate::spec::TaskTemplate`], for [`Key::template`].
     Template(String),
 }
@@ -118,6 +126,7 @@ impl Value {
             Key::Lineage => Self::Lineage(codec::decode(body)?),
             Key::Shares(_) => Self::Shares(codec::decode(body)?),
             Key::Demand(_) => Self::Demand(codec::decode_lenient(body)?),
+            Key::Other { .. } if *key == Key::ALERTS => Self::Alerts(codec::decode(body)?),
             Key::Other { .. } if *key == Key::LEVEL => Self::Level(codec::decode(body)?),
             Key::Other { .. } if key.template_of().is_some() => Self::Template(codec::decode(body)?),
             Key::Other { tag, .. } => return Err(ValueError::Kind(*tag)),
@@ -165,6 +174,7 @@ impl Value {
                 | (Self::Lineage(_), Key::Lineage)
                 | (Self::Shares(_), Key::Shares(_))
                 | (Self::Demand(_), Key::Demand(_))
+                | (Self::Alerts(_), &Key::ALERTS)
                 | (Self::Level(_), &Key::LEVEL)
         ) || matches!(self, Self::Template(_)) && key.template_of().is_some()
     }
@@ -177,7 +187,7 @@ impl Value {
             Self::Voters(value) => codec::encode(value),
             Self::Claim(value) => codec::encode(value),
             Self::Node(value) => codec::encode(value),
-            Self::Service(value) => codec::encode_truncated(usize::from(value.update.is_none()), value),
+            Self::Service(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
             Self::Progress(value) => codec::encode(value),
             Self::Slot(value) => codec::encode(value),
             Self::NodeStatus(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
@@ -187,6 +197,7 @@ impl Value {
             Self::Lineage(value) => codec::encode(value),
             Self::Shares(value) => codec::encode(value),
             Self::Demand(value) => codec::encode(value),
+            Self::Alerts(value) => codec::encode(value),
             Self::Level(value) => codec::encode(value),
             Self::Template(value) => codec::encode(value),
         }
@@ -242,6 +253,10 @@ pub struct ServiceObject {
     /// Index of the write that started the current update, if later writes did not change the tasks; `None` if the last
     /// write started it.
     pub update: Option<u64>,
+    /// The runs of a scheduled job; `None` for other services.
+    pub runs: Option<Runs>,
+    /// The last rebalancing since the spec was written.
+    pub rebalance: Option<Rebalance>,
 }
 
 impl ServiceObject {
@@ -556,6 +571,8 @@ mod round_trip {
             credentials: None,
             previous_credentials: None,
             update: None,
+            runs: None,
+            rebalance: None,
         };
         let want = [codec::VERSION, 1, 1, 2, 2, b'{', b'}', 0, 0, 0, 0, 0];
         assert_eq!(Value::Service(service).encode().unwrap(), want);
@@ -611,6 +628,8 @@ mod round_trip {
             credentials: Some(Sealed { key_generation: 1, data: vec![7] }),
             previous_credentials: None,
             update: None,
+            runs: None,
+            rebalance: None,
         };
         let scaled = ServiceObject { index: 2, update: Some(1), ..service.clone() };
         let generic = GenericResources::parse(["gpu=2", "ssd=a", "ssd=b"]).unwrap();

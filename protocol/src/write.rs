@@ -7,8 +7,9 @@ use crate::level::Level;
 use crate::object::network::NetworkSpec;
 use crate::object::{FileSpec, Kind, Sealed};
 use crate::spec::{Availability, NodeSpec, ServiceSpec, SpecError};
+use crate::time::WallTime;
 use crate::token::Role;
-use crate::value::ClusterObject;
+use crate::value::{Alerts, ClusterObject, Rebalance};
 
 pub(crate) mod outcome;
 
@@ -141,6 +142,34 @@ pub enum Write {
         /// The new level of the cluster.
         to: Level,
     },
+    /// Starts or ends a run of a scheduled job, if that is due. Needs [`Level::SCHEDULES`].
+    AdvanceSchedule {
+        /// Identifier of the job.
+        id: ServiceId,
+        /// The time on which the voters agree; `None` if they do not.
+        now: Option<WallTime>,
+    },
+    /// Starts a run of a scheduled job now. Needs [`Level::SCHEDULES`].
+    RunJob {
+        /// Identifier of the job.
+        id: ServiceId,
+    },
+    /// Begins the rebalancing of a service, or stores its next step. Needs [`Level::REBALANCING`].
+    Rebalance {
+        /// Identifier of the service.
+        id: ServiceId,
+        /// Index of the service that the caller read.
+        version: u64,
+        /// The step that the caller read.
+        before: Option<Rebalance>,
+        /// The next step.
+        after: Rebalance,
+    },
+    /// Stores what the webhook has been told. Needs [`Level::ALERTS`].
+    RecordAlerts {
+        /// The whole new record.
+        alerts: Alerts,
+    },
 }
 
 /// The change of a service's registry credentials in an update. Source: Docker Engine API v1.50, `registryAuthFrom`.
@@ -177,7 +206,11 @@ impl Write {
             | Self::AdmitNode { .. }
             | Self::DrainForShutdown { .. }
             | Self::RemoveNode { .. }
+            | Self::RecordAlerts { .. }
             | Self::ResealSecret { .. }
+            | Self::AdvanceSchedule { .. }
+            | Self::RunJob { .. }
+            | Self::Rebalance { .. }
             | Self::RemoveObject { .. }
             | Self::RaiseLevel { .. } => Ok(()),
         };
@@ -199,6 +232,7 @@ impl Write {
             | Self::UpdateNode { spec, .. }
             | Self::UpdateObject { spec, .. } => spec.len(),
             Self::CreateObject { spec, data, .. } => spec.len() + data.len(),
+            Self::RecordAlerts { alerts } => alerts.bytes(),
             Self::ResealSecret { data, .. } => data.len(),
             Self::UpdateCluster { cluster } => {
                 let roots = cluster.former_roots.iter().chain([&cluster.root_pem]).map(String::len);
@@ -211,6 +245,9 @@ impl Write {
             | Self::AdmitNode { .. }
             | Self::DrainForShutdown { .. }
             | Self::RemoveNode { .. }
+            | Self::AdvanceSchedule { .. }
+            | Self::RunJob { .. }
+            | Self::Rebalance { .. }
             | Self::RemoveObject { .. }
             | Self::RaiseLevel { .. } => 0,
         }

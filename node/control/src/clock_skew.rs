@@ -1,15 +1,16 @@
-//! Measures clock skew between nodes, for the warnings of `shoal status` and for ordering recoveries.
+//! Measures clock skew between nodes, for the warnings of `shoal status`, for schedules and for ordering recoveries.
 //!
-//! No decision of a live cluster depends on a wall clock, but certificate expiry and log timestamps do. A node cannot
-//! know which clock is right, so it reports those that differ from the majority.
+//! Only schedules, certificate expiry and log timestamps depend on a wall clock. A node cannot know which clock is
+//! right, so it goes by the majority and reports those that differ.
 //!
 //! If the cluster is recovered from two nodes that do not reach each other, the later recovery wins. A recovery
 //! therefore takes its time from the clock that was last seen furthest ahead.
 
 use std::collections::BTreeMap;
 
+use shoal_protocol::lease::VoterSet;
 use shoal_protocol::time::human_duration;
-use shoal_protocol::{NodeId, WallTime};
+use shoal_protocol::{NodeId, Now, Time, WallTime};
 
 use crate::store::Store;
 
@@ -23,13 +24,17 @@ pub(crate) struct ClockSkew {
     ahead: BTreeMap<NodeId, i128>,
     /// The last offsets of nodes that have disconnected since this one started.
     gone: BTreeMap<NodeId, i128>,
+    /// The time in each connected node's last ping, and when that arrived. A step of this node's clock spoils the
+    /// offsets, but not these.
+    pings: BTreeMap<NodeId, (WallTime, Time)>,
 }
 
 impl ClockSkew {
-    /// Records the time in a peer's ping, which arrived at `local` on this node's clock.
-    pub(crate) fn heard(&mut self, node: NodeId, theirs: WallTime, local: WallTime) {
+    /// Records the time in a peer's ping.
+    pub(crate) fn heard(&mut self, node: NodeId, theirs: WallTime, now: Now) {
         if theirs != WallTime(0) {
-            self.ahead.insert(node, i128::from(theirs.0) - i128::from(local.0));
+            self.ahead.insert(node, i128::from(theirs.0) - i128::from(now.wall.0));
+            self.pings.insert(node, (theirs, now.time));
             self.gone.remove(&node);
         }
     }
@@ -37,6 +42,21 @@ impl ClockSkew {
     /// Notes that a node is not connected any more.
     pub(crate) fn lost(&mut self, node: NodeId) {
         self.gone.extend(self.ahead.remove_entry(&node));
+        self.pings.remove(&node);
+    }
+
+    /// Returns the time on which the clocks of a majority of the voters agree; `None` if there is none.
+    pub(crate) fn agreed(&self, me: NodeId, voters: &VoterSet, now: Now) -> Option<WallTime> {
+        let clock = |voter: &NodeId| {
+            let (theirs, at) = if *voter == me { (now.wall, now.time) } else { *self.pings.get(voter)? };
+            theirs.0.checked_add(u64::try_from(now.time.since(at).as_nanos()).ok()?)
+        };
+        let mut clocks: Vec<u64> = voters.members.iter().filter_map(clock).collect();
+        clocks.sort_unstable();
+        let majorities =
+            clocks.windows(voters.majority()).map(|clocks| (clocks[clocks.len() - 1] - clocks[0], clocks[0]));
+        // Of the closest majority the slowest clock counts, so that nothing starts early.
+        majorities.min().filter(|(spread, _)| i128::from(*spread) < DIFFERENCE_MIN).map(|(_, time)| WallTime(time))
     }
 
     /// Returns the time by another node's clock, when it is `local` by this node's. An unknown clock is assumed to have
@@ -83,6 +103,30 @@ mod tests {
 
     const HOUR: u64 = 3_600_000_000_000;
 
+    fn at_wall(nanos: u64) -> Now {
+        Now { time: Time(0), wall: WallTime(nanos) }
+    }
+
+    #[test]
+    fn the_agreed_time_is_that_of_most_voters_even_after_this_clock_has_jumped() {
+        let voters = VoterSet::first(NodeId(1)).successor([1, 2, 3].map(NodeId));
+        let cases: [(u64, &[u64], _); 5] = [
+            (10, &[10], Some(10)),
+            (99, &[10, 10], Some(10)),
+            (10, &[1, 10], Some(10)),
+            (10, &[1, 99], None),
+            (10, &[], None),
+        ];
+        for (local, others, want) in cases {
+            let mut clocks = ClockSkew::default();
+            for (node, hours) in (2..).zip(others) {
+                clocks.heard(NodeId(node), WallTime(hours * HOUR), at_wall(10 * HOUR));
+            }
+            let agreed = clocks.agreed(NodeId(1), &voters, at_wall(local * HOUR));
+            assert_eq!(agreed.map(|time| time.0 / HOUR), want, "{local} and {others:?}");
+        }
+    }
+
     #[test]
     fn the_clock_that_differs_from_most_others_is_named() {
         let other = format!("the clock of node {} is 3 hours ahead of those of the others: set it", NodeId(3));
@@ -99,7 +143,7 @@ mod tests {
         for (name, local, others, want) in cases {
             let mut clocks = ClockSkew::default();
             for (at, hours) in others.iter().enumerate() {
-                clocks.heard(NodeId(at as u128 + 2), WallTime(hours * HOUR), WallTime(local * HOUR));
+                clocks.heard(NodeId(at as u128 + 2), WallTime(hours * HOUR), at_wall(local * HOUR));
             }
             assert_eq!(clocks.differences(NodeId(1), &Store::new()), want, "{name}");
             (2..6).for_each(|node| clocks.lost(NodeId(node)));
@@ -112,18 +156,18 @@ mod tests {
         let mut clocks = ClockSkew::default();
         let latest = |clocks: &ClockSkew| clocks.latest(WallTime(100 * HOUR)).0 / HOUR;
         assert_eq!(latest(&clocks), 100);
-        clocks.heard(NodeId(2), WallTime(13 * HOUR), WallTime(10 * HOUR));
-        clocks.heard(NodeId(3), WallTime(HOUR), WallTime(10 * HOUR));
+        clocks.heard(NodeId(2), WallTime(13 * HOUR), at_wall(10 * HOUR));
+        clocks.heard(NodeId(3), WallTime(HOUR), at_wall(10 * HOUR));
         clocks.lost(NodeId(2));
         assert_eq!(latest(&clocks), 103);
-        clocks.heard(NodeId(2), WallTime(10 * HOUR), WallTime(10 * HOUR));
+        clocks.heard(NodeId(2), WallTime(10 * HOUR), at_wall(10 * HOUR));
         assert_eq!(latest(&clocks), 100, "it was set");
     }
 
     #[test]
     fn a_delayed_ping_is_not_reported_as_skew() {
         let mut clocks = ClockSkew::default();
-        clocks.heard(NodeId(2), WallTime(HOUR), WallTime(HOUR + 59_000_000_000));
+        clocks.heard(NodeId(2), WallTime(HOUR), at_wall(HOUR + 59_000_000_000));
         assert!(clocks.differences(NodeId(1), &Store::new()).is_empty());
     }
 }

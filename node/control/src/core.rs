@@ -34,6 +34,7 @@ use crate::task::admission::Capacity;
 use crate::view::{self, Health};
 use catalog::proposer::Proposer;
 use catalog::requests::Requests;
+use catalog::timed_writes::TimedWrites;
 use keys::KeyRotation;
 use leadership::Leadership;
 use membership::topology::TopologyTracker;
@@ -108,6 +109,7 @@ pub struct Control {
     // The leases and what this node does under them: it orders users' writes, plans services and replaces keys.
     leadership: Leadership,
     proposer: Proposer,
+    timed_writes: TimedWrites,
     planner: Planner,
     key_rotation: KeyRotation,
 
@@ -160,6 +162,7 @@ impl Control {
             clocks: ClockSkew::default(),
             status: LocalStatus::new(boot.status, boot.incarnation),
             proposer: Proposer::new(boot.me),
+            timed_writes: TimedWrites::default(),
             planner: Planner::new(),
             key_rotation: KeyRotation::default(),
             requests: Requests::new(boot.me, boot.incarnation),
@@ -314,6 +317,7 @@ impl Control {
             self.leadership.propose_voters(self.replica.store(), &self.nodes, is_alone, now.time);
         }
         self.requests.readmit_members(&self.leadership, self.replica.store(), &self.nodes, now.time);
+        self.request_timed_writes(now);
         self.persist_incarnation(now);
         self.garbage_collector.sweep(
             &mut self.leadership,

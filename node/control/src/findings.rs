@@ -1,7 +1,16 @@
 //! What the checks of `shoal status` find: problems, which fail it and reach the webhook, and notes, which do neither.
 
+use serde::{Deserialize, Serialize};
+
+/// Start of the keys of problems that only the affected node knows of, such as its full disk.
+pub const LOCAL: &str = "local/";
+
+/// Upper bound on the bytes of a cause that is stored or sent.
+const LINE_BYTES_MAX: usize = 600;
+
 /// A condition that an operator has to mend.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
 pub struct Problem {
     /// Identifies the problem for as long as it lasts, and on every node, as `kind/subject`.
     pub key: String,
@@ -24,8 +33,19 @@ impl Findings {
         self.problems.push(Problem { key: key.into(), message: message.into() });
     }
 
+    /// Adds problems of one kind that only this node knows of.
+    pub fn local(&mut self, kind: &str, messages: impl IntoIterator<Item = String>) {
+        messages.into_iter().for_each(|message| self.problem(format!("{LOCAL}{kind}"), message));
+    }
+
     /// Adds a note.
     pub fn note(&mut self, message: impl Into<String>) {
         self.notes.push(message.into());
     }
+}
+
+/// Returns a text, which a task or another node may have written, as one line of limited length.
+pub fn one_line(text: &str) -> String {
+    let end = text.floor_char_boundary(LINE_BYTES_MAX);
+    text[..end].replace(char::is_control, " ") + if end < text.len() { "…" } else { "" }
 }

@@ -5,6 +5,7 @@
 
 #![warn(missing_docs)]
 
+pub mod alerts;
 pub mod allocator;
 pub mod backoff;
 pub mod catalog;
@@ -24,8 +25,10 @@ pub mod orchestrator;
 pub mod overlay;
 pub mod proxy_protocol;
 pub mod quota;
+mod rebalance;
 pub mod renewal;
 pub mod routes;
+pub mod schedule;
 pub mod scheduler;
 mod stale_state;
 pub mod store;

@@ -16,8 +16,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::{ModeKind, ServiceSpec, SpecError, TaskTemplate, validate};
-use shoal_protocol::value::{Progress, ServiceObject, Slot, SlotTask, TaskReport, UpdateState};
+use shoal_protocol::spec::schedule::TIME_VARIABLE;
+use shoal_protocol::spec::{ModeKind, RestartCondition, ServiceSpec, SpecError, TaskTemplate, validate};
+use shoal_protocol::value::{
+    Progress, Rebalance, Run, ServiceObject, Slot, SlotTask, TaskMove, TaskReport, UpdateState,
+};
 use shoal_protocol::{NodeId, Now, ServiceId, TaskId, TaskState, Time, WallTime};
 
 use crate::allocator;
@@ -59,6 +62,12 @@ pub struct Desired {
     pub template: String,
     /// Published ports, including the numbers that the cluster chose.
     pub ports: Vec<shoal_protocol::spec::PortConfig>,
+    /// True for a scheduled job between two runs, which should have no task.
+    pub is_idle: bool,
+    /// A past task that stays in its slot's history for its log.
+    pub kept_task: Option<TaskId>,
+    /// The task that a rebalancing moves.
+    pub moving: Option<TaskMove>,
 }
 
 impl Desired {
@@ -82,7 +91,7 @@ impl Desired {
         let has_new_tasks =
             before.is_some_and(|json| ServiceSpec::read(json).is_ok_and(|old| !old.has_same_tasks(&spec)));
         spec.task_template = spec.template();
-        Ok(Self {
+        let desired = Self {
             index,
             update: object.update_index(),
             updated: object.updated,
@@ -91,7 +100,27 @@ impl Desired {
             template: spec.task_template.to_json(),
             spec,
             ports,
+            is_idle: object.is_idle(),
+            kept_task: object.runs.as_ref().and_then(|runs| runs.last_failure.as_ref()?.task),
+            moving: object.rebalance.as_ref().and_then(Rebalance::moving),
+        };
+        Ok(match &object.runs {
+            Some(runs) => desired.of_run(runs.last),
+            None => desired,
         })
+    }
+
+    /// Returns the desired state of a scheduled job, whose tasks belong to its last run and not to its last change.
+    fn of_run(mut self, run: Option<Run>) -> Self {
+        let template = &mut self.spec.task_template;
+        template.container_spec.env.extend(run.map(|run| format!("{TIME_VARIABLE}={:.19}Z", run.time.to_string())));
+        // Swarm's default would repeat a failing task every few seconds until the run's time limit.
+        if template.restart_policy.max_attempts == 0 {
+            template.restart_policy.condition = RestartCondition::None;
+        }
+        let index = run.map_or(0, |run| run.index);
+        // Every node takes part in the run of a global job, whenever it joined.
+        Self { index, update: index, updated: WallTime(u64::MAX), template: template.to_json(), ..self }
     }
 
     /// Returns whether a task was created by the last update, or since.

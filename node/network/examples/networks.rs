@@ -119,6 +119,8 @@ fn fill(store: &mut Store) -> Result<()> {
             credentials: None,
             previous_credentials: None,
             update: None,
+            runs: None,
+            rebalance: None,
             ports: Vec::new(),
         };
         put(store, Key::Service(id), &Value::Service(object))?;

@@ -93,6 +93,11 @@ pub struct UpdateStatus {
 }
 
 impl Service {
+    /// Returns the runs of a scheduled job; `None` for other services.
+    pub fn schedule(&self) -> Option<&ScheduleStatus> {
+        self.job_status.as_ref()?.schedule.as_ref()
+    }
+
     /// Returns the number of running and of desired tasks. The second one shrinks as tasks complete for good. Both
     /// are 0 if tasks were not counted.
     pub fn counts(&self) -> (u64, u64) {
@@ -150,4 +155,59 @@ pub struct JobStatus {
     pub job_iteration: Version,
     /// Time when the last run began.
     pub last_execution: String,
+    /// The runs of a scheduled job; `None` for other jobs. Docker's API lacks this field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<ScheduleStatus>,
+}
+
+/// The runs of a scheduled job. Times are in RFC 3339 format, and empty if there is none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct ScheduleStatus {
+    /// True while a run is in progress.
+    pub running: bool,
+    /// True from a failure until a run succeeds.
+    pub failing: bool,
+    /// Time of the run that was started last.
+    pub last_run: String,
+    /// Time of the next run.
+    pub next_run: String,
+    /// Time of the last run that succeeded.
+    pub last_success: String,
+    /// Time of the last run that failed or was missed.
+    pub last_failure: String,
+    /// The cause of that failure.
+    pub error: String,
+    /// Identifier of the task whose log tells more about that failure; empty if there is none.
+    pub failed_task: String,
+    /// Number of times that were skipped because a run was in progress.
+    pub skipped: u64,
+}
+
+/// The answer to `GET /shoal/services/{name}/rebalance`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct RebalanceStatus {
+    /// True while the service is being rebalanced.
+    pub active: bool,
+    /// The move that is in progress while it is, or else the moves that a rebalancing would make.
+    pub moves: Vec<PlannedMove>,
+    /// The reason why no rebalancing can begin; empty if one can.
+    pub refusal: String,
+    /// Number of tasks that the last rebalancing has moved; `None` if the service was changed since.
+    pub moved: Option<u64>,
+    /// The reason why the last rebalancing stopped early; empty if it did not.
+    pub error: String,
+}
+
+/// The move of one replica.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct PlannedMove {
+    /// Name of the replica, such as `web.2`.
+    pub task: String,
+    /// Host name of the node that it leaves.
+    pub from: String,
+    /// Host name of the node that gets it.
+    pub to: String,
 }

@@ -50,7 +50,7 @@ pub struct ClusterObject {
     #[serde(with = "serde_bytes")]
     pub sealed: Vec<u8>,
     /// JSON of the other settings, as a [`ClusterSpec`]; empty while they are those of [`ClusterSpec::swarm_default`].
-    /// All but [`ClusterSpec::on_node_loss`] and [`ClusterSpec::dispatcher`] are only kept to be shown.
+    /// Of those that Docker's API has, all but [`ClusterSpec::dispatcher`] are only kept to be shown.
     pub shown: String,
 }
 

@@ -10,4 +10,5 @@ pub(super) mod origin;
 pub(super) mod proposer;
 pub(super) mod quorum_read;
 pub(super) mod requests;
+pub(super) mod timed_writes;
 pub mod write_rules;

@@ -5,4 +5,5 @@
 mod changes;
 mod messages;
 mod queries;
+mod services;
 mod settle;

@@ -53,7 +53,7 @@ pub fn credentials_for(store: &Store, node: NodeId, task: TaskId) -> Result<Opti
     let object = store
         .service(service)
         .ok_or_else(|| AccessError::NotYet(format!("service {service} has not arrived yet, or is gone")))?;
-    if wanted.index > object.index {
+    if !object.covers(wanted.index) {
         return Err(AccessError::NotYet(format!("the spec of task {task} has not arrived yet")));
     }
     Ok(object.credentials_at(wanted.index).map(|sealed| (service, sealed.clone())))
@@ -187,6 +187,8 @@ mod tests {
             credentials: Some(sealed.clone()),
             previous_credentials: None,
             update: None,
+            runs: None,
+            rebalance: None,
         };
         let ask = |store: &Store, node, task| credentials_for(store, NodeId(node), TaskId(task));
         assert!(matches!(ask(&store, 1, 10), Err(AccessError::NotYet(_))), "its service has not arrived");

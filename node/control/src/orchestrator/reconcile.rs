@@ -107,6 +107,9 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     }
 
     fn round(&mut self) {
+        if self.desired.is_idle {
+            return self.stop_obsolete_job_tasks();
+        }
         match self.mode {
             ModeKind::Replicated { replicas } => replicas::scale(self, replicas),
             ModeKind::Global => global::ensure_per_node(self),
@@ -378,6 +381,9 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     /// Returns the node on which the next task of a slot has to start, or `None` if the scheduler is free to choose.
     /// Returns an error with the reason if the task has to wait.
     fn required_node(&self, name: SlotName, slot: &Slot) -> Result<Option<NodeId>, String> {
+        if let Some(target) = self.rebalance_target(slot) {
+            return target.map(Some);
+        }
         let chosen = match name {
             SlotName::Replica(_) => match self.preferred_node(name, slot)? {
                 None => self.colocated_node(name)?,
@@ -396,7 +402,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         let mut slots = Vec::new();
         let mut kept = BTreeMap::new();
         for (name, mut slot) in std::mem::take(&mut self.slots) {
-            slot::trim(&mut slot, self.input.history, |task| self.runs_nowhere(task));
+            slot::trim(&mut slot, self.input.history, self.desired.kept_task, |task| self.runs_nowhere(task));
             let before = self.input.slots.get(&name);
             if slot.tasks.is_empty() {
                 if before.is_some() {

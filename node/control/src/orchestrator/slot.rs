@@ -1,9 +1,9 @@
 //! Helper functions for a single slot that need no knowledge of the cluster.
 
-use shoal_protocol::TaskState;
 use shoal_protocol::record::BODY_BYTES_MAX;
 use shoal_protocol::settings::TASK_HISTORY_MAX;
 use shoal_protocol::value::{Slot, SlotTask};
+use shoal_protocol::{TaskId, TaskState};
 
 /// Size of a slot in bytes above which history is dropped. A record has to hold the whole slot, so there is a margin
 /// for what [`estimated_bytes`] does not count.
@@ -65,8 +65,8 @@ pub(super) fn discard(slot: &mut Slot, runs_nowhere: impl Fn(&SlotTask) -> bool)
 const STOPPING_MAX: u64 = TASK_HISTORY_MAX;
 
 /// Drops removed tasks that are gone, and the oldest tasks if the history is longer than `limit` or too large. Tasks
-/// that still take up resources on their node are kept longer.
-pub(super) fn trim(slot: &mut Slot, limit: u64, runs_nowhere: impl Fn(&SlotTask) -> bool) {
+/// that still take up resources on their node are kept longer, and the task `kept` is not dropped for its age.
+pub(super) fn trim(slot: &mut Slot, limit: u64, kept: Option<TaskId>, runs_nowhere: impl Fn(&SlotTask) -> bool) {
     slot.tasks.retain(|task| task.desired != TaskState::Remove || !runs_nowhere(task));
     let mut bytes: usize = slot.current().map(estimated_bytes).sum();
     let has_successor = slot.current().count() > 1;
@@ -80,7 +80,7 @@ pub(super) fn trim(slot: &mut Slot, limit: u64, runs_nowhere: impl Fn(&SlotTask)
         let limit = if runs_nowhere(task) { limit.min(TASK_HISTORY_MAX) } else { STOPPING_MAX };
         // The newest past task is kept, since an update is judged by what it replaced. A record has room for two tasks
         // of the largest size.
-        (history <= 1 && !has_successor) || (history <= limit && bytes <= SLOT_BYTES_MAX)
+        (history <= 1 && !has_successor) || ((history <= limit || kept == Some(task.id)) && bytes <= SLOT_BYTES_MAX)
     });
 }
 

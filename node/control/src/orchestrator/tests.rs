@@ -97,6 +97,8 @@ impl World {
             credentials: None,
             previous_credentials: None,
             update: None,
+            runs: None,
+            rebalance: None,
             ports: ServiceSpec::read(spec).unwrap().endpoint_spec.ports.clone(),
         }
     }

@@ -32,7 +32,8 @@ impl VolumeSharers {
         for (id, object, other) in
             store.services().filter(|(id, _, other)| *id != service && shares_volume(spec, other))
         {
-            let mut is_planned = store.slots(id).next().is_some() || other.tasks_at_once() == Some(0);
+            let mut is_planned =
+                object.is_idle() || store.slots(id).next().is_some() || other.tasks_at_once() == Some(0);
             for node in store.slots(id).flat_map(|(_, slot)| slot.current()).filter_map(|task| task.node) {
                 match cluster.nodes.get(&node) {
                     Some(known) if !known.failed => drop(sharers.nodes.insert(node, other.name.clone())),

@@ -173,6 +173,7 @@ impl Content {
             | Value::Lineage(_)
             | Value::Shares(_)
             | Value::Demand(_)
+            | Value::Alerts(_)
             | Value::Level(_)
             | Value::Template(_)
             | Value::NodeStatus(_)

@@ -15,8 +15,8 @@ use shoal_protocol::object::{Kind, Object, ObjectHead};
 use shoal_protocol::record::{Key, Record, SlotName, Stamp};
 use shoal_protocol::spec::{NodeSpec, PortConfig, ServiceSpec};
 use shoal_protocol::value::{
-    Claim, ClusterObject, NodeObject, NodeStatus, Progress, RequestLog, ServiceObject, Slot, SlotTask, TaskReport,
-    TemplateRef, Value, ValueError,
+    Alerts, Claim, ClusterObject, NodeObject, NodeStatus, Progress, RequestLog, ServiceObject, Slot, SlotTask,
+    TaskReport, TemplateRef, Value, ValueError,
 };
 use shoal_protocol::{Level, NodeId, ObjectId, ServiceId, TaskId};
 
@@ -111,6 +111,11 @@ impl Store {
     /// Returns the level of the cluster: what all members can read.
     pub fn level(&self) -> Level {
         self.entries.get(&Key::LEVEL).and_then(|entry| plain!(entry, Level).copied()).unwrap_or(Level::FIRST)
+    }
+
+    /// Returns the alerts that were sent.
+    pub fn alerts(&self) -> Option<&Alerts> {
+        plain!(self.entries.get(&Key::ALERTS)?, Alerts)
     }
 
     /// Returns the newest voters in the replicated state.

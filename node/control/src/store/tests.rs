@@ -57,6 +57,8 @@ pub(super) fn service_object(spec: &str) -> Value {
         credentials: None,
         previous_credentials: None,
         update: None,
+        runs: None,
+        rebalance: None,
         ports,
     })
 }

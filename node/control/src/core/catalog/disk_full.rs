@@ -28,6 +28,10 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
         | Write::RemoveService { .. }
         | Write::RemoveNode { .. }
         | Write::RemoveObject { .. }
+        | Write::AdvanceSchedule { .. }
+        | Write::RunJob { .. }
+        | Write::Rebalance { .. }
+        | Write::RecordAlerts { .. }
         | Write::RaiseLevel { .. } => false,
     }
 }
@@ -36,6 +40,12 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
 pub(crate) fn record_needs_space(record: &Record, store: &Store) -> bool {
     let is_new = || record.body.is_some() && store.record(&record.key).is_none_or(|record| record.body.is_none());
     match (record.key, Value::from_record(record)) {
+        // No user has changed the service: the run of a job may be what makes room.
+        (Key::Service(id), Ok(Some(Value::Service(new))))
+            if store.service(id).is_some_and(|old| old.index == new.index) =>
+        {
+            false
+        }
         (Key::Service(id), Ok(Some(Value::Service(service)))) => {
             let new = ServiceSpec::read(&service.spec);
             !new.is_ok_and(|new| store.service_spec(id).is_some_and(|old| shrinks(old, &new)))

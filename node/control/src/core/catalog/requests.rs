@@ -114,6 +114,11 @@ impl Requests {
         }
     }
 
+    /// Returns whether a write of some kind waits for its answer.
+    pub(crate) fn has_waiting(&self, is_of_kind: impl Fn(&Write) -> bool) -> bool {
+        self.waiting.values().any(|waiting| is_of_kind(&waiting.write))
+    }
+
     fn insert(&mut self, request: Option<RequestId>, write: Write, now: Time) {
         self.last += 1;
         let sent = None;

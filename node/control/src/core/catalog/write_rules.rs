@@ -19,6 +19,8 @@ use crate::{allocator, lease};
 mod credentials;
 pub(super) mod level;
 mod objects;
+mod rebalance;
+mod schedules;
 #[cfg(test)]
 mod tests;
 mod updates;
@@ -107,6 +109,12 @@ pub fn plan_write(
         Write::UpdateObject { kind, id, version, spec } => objects::update(*kind, *id, *version, spec, store, at),
         Write::RemoveObject { kind, id } => objects::remove(*kind, *id, store),
         Write::RaiseLevel { to } => level::raise(*to, store, at),
+        Write::AdvanceSchedule { id, now } => Ok(schedules::advance(*id, *now, store, is_down, at)),
+        Write::RunJob { id } => schedules::run_now(*id, store, at),
+        Write::Rebalance { id, version, before, after } => {
+            rebalance::compare_and_set(*id, *version, before.as_ref(), after, store)
+        }
+        Write::RecordAlerts { alerts } => Ok(PlannedWrite::one(Key::ALERTS, Some(Value::Alerts(alerts.clone())), 0)),
     }
 }
 
@@ -163,8 +171,10 @@ fn create_service(
         credentials: credentials.cloned(),
         previous_credentials: None,
         update: None,
+        runs: None,
+        rebalance: None,
     };
-    Ok(PlannedWrite::one(Key::Service(id), Some(Value::Service(service)), at.index))
+    schedules::with_runs(id, service, &spec, store, at)
 }
 
 fn update_service(
@@ -217,8 +227,10 @@ fn update_service(
         credentials,
         previous_credentials,
         update,
+        runs: None,
+        rebalance: None,
     };
-    Ok(PlannedWrite::one(Key::Service(id), Some(Value::Service(service)), index))
+    schedules::with_runs(id, service, &spec, store, at)
 }
 
 fn allocate_ports(

@@ -62,7 +62,7 @@ impl Control {
         }
         match message {
             PeerMessage::Ping { digest, clock } => {
-                self.clocks.heard(from, clock, now.wall);
+                self.clocks.heard(from, clock, now);
                 self.handle_digest(from, digest, now);
                 self.outbox.send(from, PeerMessage::Pong { digest: self.replica.store().digest() });
             }

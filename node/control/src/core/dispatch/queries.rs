@@ -17,6 +17,7 @@ use crate::core::recovery::{self, Recovered};
 use crate::core::telemetry::TelemetryBatch;
 use crate::core::{Control, diagnostics, keys};
 use crate::drain::DrainStatus;
+use crate::findings::Findings;
 use crate::lease::Leases;
 use crate::overlay::Attachment;
 use crate::stale_state::lineage_switch::LostChanges;
@@ -168,16 +169,23 @@ impl Control {
 
     /// Returns a warning for each current problem of this node.
     pub fn warnings(&self) -> Vec<String> {
+        self.findings().problems.into_iter().map(|problem| problem.message).collect()
+    }
+
+    /// Returns the current problems of this node.
+    pub fn findings(&self) -> Findings {
         let store = self.store();
-        let mut warnings =
-            Vec::from_iter(self.rollback.warning().or_else(|| diagnostics::lagging_voter(self.leases())));
-        warnings.extend(self.outbox.disk_errors().warning());
-        warnings.extend(self.replica.refused_values());
-        warnings.extend(diagnostics::unreadable_records(store));
-        warnings.extend(self.nodes.reached_by_others().map(|node| diagnostics::unreachable_node(node, store)));
-        warnings.extend(self.clocks.differences(self.me, store));
-        warnings.extend(self.strays.warnings(store));
-        warnings.extend(self.replica.lineage_switch().warning());
-        warnings
+        let mut findings = Findings::default();
+        findings.local("vote", self.rollback.warning().or_else(|| diagnostics::lagging_voter(self.leases())));
+        findings.local("disk", self.outbox.disk_errors().warning());
+        findings.local("values", self.replica.refused_values());
+        diagnostics::unreadable_records(store).for_each(|message| findings.problem("records", message));
+        for node in self.nodes.reached_by_others() {
+            findings.problem(format!("node/{node}"), diagnostics::unreachable_node(node, store));
+        }
+        self.clocks.differences(self.me, store).into_iter().for_each(|message| findings.problem("clocks", message));
+        self.strays.warnings(store).for_each(|message| findings.problem("lineages", message));
+        findings.local("lost-changes", self.replica.lineage_switch().warning());
+        findings
     }
 }

@@ -144,6 +144,7 @@ impl Control {
         }
         if health.is_gone() {
             self.sessions.forget(node);
+            self.timed_writes.rebalancer.note_outage(node);
         }
         let topology = self.nodes.topology();
         if health == Health::Failed && topology.is_hub(node) && topology.is_hub(self.me) {

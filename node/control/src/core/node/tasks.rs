@@ -180,7 +180,7 @@ impl Tasks {
 /// as the labels may have been different.
 fn annotations(store: &Store, service: ServiceId, index: u64) -> Result<ServiceAnnotations, String> {
     match (store.service(service), store.service_spec(service)) {
-        (Some(object), Some(spec)) if object.index >= index => {
+        (Some(object), Some(spec)) if object.covers(index) => {
             Ok(ServiceAnnotations { name: spec.name.clone(), labels: spec.labels.clone() })
         }
         _ => Err(match store.unreadable(&Key::Service(service)) {

@@ -197,7 +197,7 @@ impl Planner {
 }
 
 /// Returns the nodes as the scheduler sees them, with the resources that tasks use.
-fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
+pub(in crate::core) fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
     let known = store.nodes().map(|(id, object, spec)| {
         let status = store.node_status(id);
         let health = nodes.health(id);

@@ -53,7 +53,8 @@ impl Reconciler<'_, '_> {
                         if should_run(task) || task.last_seen != Some(TaskState::Complete) {
                             reconciler.shut_down(&mut slot.tasks[position], Some(TaskState::Complete), "");
                         }
-                    } else if should_run(task) && (done.is_some() || task.index != index) {
+                    } else if should_run(task) && (done.is_some() || task.index != index || reconciler.desired.is_idle)
+                    {
                         let state = reconciler.state(task);
                         reconciler.shut_down(&mut slot.tasks[position], state, "");
                     }

@@ -1,12 +1,13 @@
 //! Replaces tasks that have to leave their node or have lost it, and decides how long the old tasks keep running.
 
+use shoal_protocol::NodeId;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::value::{Slot, SlotTask};
 
 use super::Reconciler;
 use crate::orchestrator::slot::{KeepUntil, should_run};
 use crate::orchestrator::template_of;
-use crate::scheduler::Request;
+use crate::scheduler::{Refusals, Request};
 
 impl Reconciler<'_, '_> {
     /// Returns the reason why a task has to leave its node, if there is one. A task of an older version is checked
@@ -20,6 +21,9 @@ impl Reconciler<'_, '_> {
         if let Some(to) = self.volume_copy_target(task) {
             return Some(if to == id { "its volume is being backed up" } else { "its volume is being moved" });
         }
+        if self.desired.moving.is_some_and(|moving| moving.task == task.id) {
+            return Some("its service is rebalanced");
+        }
         let fits = if self.desired.matches(task) {
             self.request.matches_node(id, node)
         } else {
@@ -27,6 +31,14 @@ impl Reconciler<'_, '_> {
                 .is_none_or(|template| Request::new(self.input.service, &template, &[]).matches_node(id, node))
         };
         (node.ready && !fits).then_some("its node does not satisfy the constraints any more")
+    }
+
+    /// Returns the node to which a rebalancing moves the running task of a slot, or the reason why that node refuses it.
+    pub(super) fn rebalance_target(&self, slot: &Slot) -> Option<Result<NodeId, String>> {
+        let moving = self.desired.moving?;
+        slot.current().find(|task| task.id == moving.task && self.keeps_running(task))?;
+        let refusal = self.request.refusal(moving.to, self.cluster);
+        Some(refusal.map_or(Ok(moving.to), |filter| Err(Refusals::from(filter).to_string())))
     }
 
     /// Ends the tasks after `position` that should run and for which `should_stop` returns true.

@@ -35,6 +35,8 @@ fn service_object(index: u64) -> ServiceObject {
         credentials: None,
         previous_credentials: None,
         update: None,
+        runs: None,
+        rebalance: None,
     }
 }
 

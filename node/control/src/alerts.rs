@@ -1,0 +1,217 @@
+//! Decides what the cluster's webhook is told, and when its heartbeat is sent.
+//!
+//! An alert fires once its problem has lasted for the delay, and is resolved once the problem has been gone for as
+//! long. Shorter gaps do not count, so a problem that comes and goes is one alert. The alerts that fire are stored in
+//! the catalog; the times here are not, so a new holder only waits for the delay again.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use shoal_protocol::value::Alerts;
+use shoal_protocol::{Time, WallTime};
+
+use crate::backoff;
+use crate::findings::{Findings, Problem, one_line};
+use crate::store::Store;
+
+mod crash_loops;
+mod local_problems;
+pub mod payload;
+
+pub use crash_loops::crash_loops;
+pub use local_problems::{LocalProblems, naming_node};
+
+/// The delay of a cluster that sets none.
+pub const DELAY_DEFAULT: Duration = Duration::from_secs(60);
+
+/// Bounds of the time between two observations, which is a tenth of the delay.
+const INTERVAL_MIN: Duration = Duration::from_millis(500);
+const INTERVAL_MAX: Duration = Duration::from_secs(5);
+
+/// Upper bound on the time between two attempts to deliver a message.
+const RETRY_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// Time between two heartbeats, unless the delay is shorter.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Upper bound on the alerts that fire at once. Further problems wait until others are resolved.
+const FIRING_MAX: usize = 256;
+
+/// Upper bound on the bytes of a message's lines; further ones go into the next message. Discord takes 2000 characters.
+const MESSAGE_BYTES_MAX: usize = 1900;
+
+/// Returns the time between two observations.
+pub fn interval(delay: Duration) -> Duration {
+    (delay / 10).clamp(INTERVAL_MIN, INTERVAL_MAX)
+}
+
+/// The observations of the node that sends alerts.
+#[derive(Debug, Default)]
+pub struct Alerter {
+    observed: BTreeMap<String, Observed>,
+    failed_deliveries: u32,
+    retry_at: Time,
+    next_heartbeat: Time,
+}
+
+#[derive(Debug)]
+struct Observed {
+    since: Time,
+    gone_since: Option<Time>,
+}
+
+/// What has to be sent after an observation.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Due {
+    /// The message for the webhook.
+    pub message: Option<Message>,
+    /// True if a heartbeat is due.
+    pub heartbeat: bool,
+}
+
+/// A message for the webhook.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Message {
+    /// One line for each alert that fires or is resolved.
+    pub text: String,
+    /// The alerts that fire once the message is delivered.
+    firing: BTreeMap<String, String>,
+}
+
+impl Alerter {
+    /// Takes the present problems, and returns what has to be sent because of them.
+    pub fn observe(&mut self, problems: Vec<Problem>, alerts: &mut Alerts, delay: Duration, now: Time) -> Due {
+        let mut present: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        problems.into_iter().for_each(|Problem { key, message }| present.entry(key).or_default().push(message));
+        for key in present.keys().chain(alerts.firing.keys()) {
+            self.observed.entry(key.clone()).or_insert(Observed { since: now, gone_since: None });
+        }
+        self.observed.retain(|key, observed| {
+            observed.gone_since = (!present.contains_key(key)).then(|| observed.gone_since.unwrap_or(now));
+            alerts.firing.contains_key(key) || observed.gone_since.is_none_or(|since| now.since(since) < delay)
+        });
+        let message = self.compose(&present, alerts.firing.clone(), delay, now);
+        let is_well = alerts.firing.is_empty()
+            && self
+                .observed
+                .values()
+                .all(|observed| now.since(observed.since) < delay || observed.gone_since.is_some());
+        if self.observed.is_empty() {
+            alerts.webhook_error = None;
+        }
+        let heartbeat = is_well && now >= self.next_heartbeat;
+        if heartbeat {
+            self.next_heartbeat = now + HEARTBEAT_INTERVAL.min(delay);
+        }
+        Due { message: message.filter(|_| now >= self.retry_at), heartbeat }
+    }
+
+    fn compose(
+        &self,
+        present: &BTreeMap<String, Vec<String>>,
+        mut firing: BTreeMap<String, String>,
+        delay: Duration,
+        now: Time,
+    ) -> Option<Message> {
+        let mut text = String::new();
+        let has_lasted = |observed: &Observed| now.since(observed.gone_since.unwrap_or(observed.since)) >= delay;
+        for (key, _) in self.observed.iter().filter(|(_, observed)| has_lasted(observed)) {
+            let (word, cause) = match (present.get(key), firing.get(key)) {
+                (Some(causes), None) if firing.len() < FIRING_MAX => ("PROBLEM", one_line(&causes.join("; "))),
+                (None, Some(cause)) => ("RESOLVED", cause.clone()),
+                (Some(_), _) | (None, None) => continue,
+            };
+            let line = format!("{word}: {cause}\n");
+            if text.len() + line.len() > MESSAGE_BYTES_MAX {
+                break;
+            }
+            text.push_str(&line);
+            if firing.remove(key).is_none() {
+                firing.insert(key.clone(), cause);
+            }
+        }
+        (!text.is_empty()).then_some(Message { text, firing })
+    }
+
+    /// Takes the result of the attempt to deliver a message.
+    pub fn handle_delivery(&mut self, message: Message, result: Result<(), String>, alerts: &mut Alerts, now: Time) {
+        alerts.webhook_error = result.err();
+        if alerts.webhook_error.is_some() {
+            self.retry_at = now + backoff::exponential(INTERVAL_MAX, RETRY_MAX, self.failed_deliveries);
+            self.failed_deliveries = self.failed_deliveries.saturating_add(1);
+            return;
+        }
+        self.failed_deliveries = 0;
+        // If a resolved problem returns, it has to last again.
+        self.observed.retain(|key, _| message.firing.contains_key(key) || !alerts.firing.contains_key(key));
+        alerts.firing = message.firing;
+    }
+}
+
+/// Reports failed deliveries, and the causes of alerts that `status` would not show otherwise.
+pub(crate) fn check(store: &Store, now: WallTime, findings: &mut Findings) {
+    findings.notes.extend(crash_loops(store, now).map(|problem| problem.message));
+    let Some(alerts) = store.alerts() else { return };
+    for (flag, error) in [("--alert-webhook", &alerts.webhook_error), ("--alert-heartbeat", &alerts.heartbeat_error)] {
+        findings.notes.extend(error.iter().map(|error| format!("failed to call the URL of {flag}: {error}")));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DELAY: Duration = Duration::from_secs(3);
+
+    /// Plays one observation a second: `x` has the problem and `.` has not; `X` and `:` are the same at a new holder;
+    /// at `!` the webhook fails. Returns `P` and `R` for the messages that arrived, and `h` for heartbeats.
+    fn play(seconds: &str) -> String {
+        let mut alerter = Alerter::default();
+        let mut alerts = Alerts::default();
+        let step = |(second, state): (u64, char)| {
+            let now = Time(second * 1000);
+            if "X:".contains(state) {
+                alerter = Alerter::default();
+            }
+            let problem = Problem { key: "a".to_owned(), message: format!("down for {second} s") };
+            let due =
+                alerter.observe(Vec::from_iter("xX!".contains(state).then_some(problem)), &mut alerts, DELAY, now);
+            let Some(message) = due.message else { return if due.heartbeat { 'h' } else { ' ' } };
+            let initial = message.text.chars().next().unwrap();
+            let result = if state == '!' { Err("refused".to_owned()) } else { Ok(()) };
+            alerter.handle_delivery(message, result, &mut alerts, now);
+            if alerts.webhook_error.is_some() { '!' } else { initial }
+        };
+        (0..).zip(seconds.chars()).map(step).collect()
+    }
+
+    #[test]
+    fn a_problem_that_lasts_gives_one_message_and_one_all_clear() {
+        for (name, seconds, want) in [
+            ("short", ".xx....xx.", "h  h  h  h"),
+            ("lasting", "xxxxxx.....", "h  P     Rh"),
+            ("flapping", "x..x..x..x....", "h  P         R"),
+            ("new holders", "xxxxXxxxx.:...", "h  P         R"),
+            ("back at once", "xxxx....xxxx", "h  P   Rh  P"),
+            ("a webhook that fails", "xxx!xxxxx", "h  !    P"),
+        ] {
+            assert_eq!(play(seconds), want, "{name}");
+        }
+    }
+
+    #[test]
+    fn many_long_problems_are_sent_in_bounded_messages() {
+        let problem = |number: usize| Problem { key: number.to_string(), message: "ü\n".repeat(300) };
+        let mut alerter = Alerter::default();
+        let mut alerts = Alerts::default();
+        let mut lines = 0;
+        for now in (0..100).map(|second| Time(second * 1000)) {
+            if let Some(message) = alerter.observe((0..300).map(problem).collect(), &mut alerts, DELAY, now).message {
+                assert!(message.text.len() <= MESSAGE_BYTES_MAX);
+                lines += message.text.lines().count();
+                alerter.handle_delivery(message, Ok(()), &mut alerts, now);
+            }
+        }
+        assert_eq!((lines, alerts.firing.len()), (FIRING_MAX, FIRING_MAX));
+    }
+}

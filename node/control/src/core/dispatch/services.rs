@@ -1,0 +1,38 @@
+//! Gives schedules and rebalancing what they need of the other parts: the lease, the voters' time and the nodes.
+
+use shoal_protocol::docker_api::RebalanceStatus;
+use shoal_protocol::lease::LeaseId;
+use shoal_protocol::{Now, ServiceId};
+
+use crate::core::Control;
+use crate::core::catalog::timed_writes::TimedWrites;
+use crate::core::shard::planner;
+use crate::findings::Findings;
+use crate::{alerts, rebalance, schedule};
+
+impl Control {
+    /// Returns the state of a service's rebalancing or, if none is active, the moves that one would make.
+    pub fn rebalance_status(&self, service: ServiceId) -> RebalanceStatus {
+        rebalance::status(service, self.store(), || planner::cluster(self.store(), &self.nodes))
+    }
+
+    /// Adds what `shoal status` has to say about schedules, the spread of replicas, and alerts.
+    pub fn check_services(&self, now: Now, findings: &mut Findings) {
+        schedule::check(self.store(), now.wall, findings);
+        rebalance::check(self.store(), || planner::cluster(self.store(), &self.nodes), findings);
+        alerts::check(self.store(), now.wall, findings);
+    }
+
+    /// Requests the steps that are due, if this node holds the catalog lease.
+    pub(in crate::core) fn request_timed_writes(&mut self, now: Now) {
+        if self.writable_epoch(LeaseId::CATALOG, now.time).is_none() {
+            self.timed_writes = TimedWrites::default();
+            return;
+        }
+        let store = self.replica.store();
+        let cluster = || planner::cluster(store, &self.nodes);
+        let is_down = |node| self.nodes.health(node).is_gone();
+        let agreed = self.clocks.agreed(self.me, self.leadership.voters(), now);
+        self.timed_writes.request(store, cluster, is_down, agreed, &mut self.requests, now.time);
+    }
+}

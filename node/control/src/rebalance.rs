@@ -1,0 +1,164 @@
+//! Spreads the replicas of services again, on request or by their label.
+//!
+//! The holder of the catalog lease names one task of a service at a time, in the service's record. The holder of its
+//! shard then replaces that task as in a drain. Since one node chooses all moves, no node gets two tasks at once.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use shoal_protocol::spec::rebalance::is_automatic;
+use shoal_protocol::value::{Rebalance, RebalanceState, ServiceObject, SlotTask, TaskMove};
+use shoal_protocol::write::Write;
+use shoal_protocol::{NodeId, ServiceId, TaskState, Time};
+
+use self::stability::Stability;
+use crate::findings::one_line;
+use crate::orchestrator::{effective, occupies};
+use crate::scheduler::Cluster;
+use crate::store::Store;
+
+mod moves;
+mod report;
+mod stability;
+
+pub(crate) use report::{check, status};
+
+/// Interval at which services with the label are examined.
+const SCAN_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Time after which a rebalancing fails if a new task does not run, or a node stays suspect. It allows for a slow pull.
+const STEP_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+/// What the holder of the catalog lease has observed. A new holder starts without it, which only makes it wait longer.
+#[derive(Debug, Default)]
+pub(crate) struct Rebalancer {
+    stability: Stability,
+    next_scan: Time,
+    /// What each active rebalancing waits for, and since when.
+    waits: BTreeMap<ServiceId, (Wait, Time)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Wait {
+    SuspectNode,
+    Start(TaskMove),
+    Monitor(TaskMove),
+}
+
+impl Rebalancer {
+    /// Returns the writes for the steps that are due. `cluster` is only called if there is anything to decide.
+    pub(crate) fn poll(&mut self, store: &Store, cluster: impl FnOnce() -> Cluster, now: Time) -> Vec<Write> {
+        let mut cluster = LazyCell::new(cluster);
+        let scans = now >= self.next_scan;
+        if scans {
+            self.next_scan = now + SCAN_INTERVAL;
+            if store.services().any(|(_, _, spec)| is_automatic(spec)) {
+                self.stability.observe(&cluster, now);
+            } else {
+                self.stability = Stability::default();
+            }
+        }
+        let is_active = |object: &ServiceObject| object.rebalance.as_ref().is_some_and(Rebalance::is_active);
+        self.waits.retain(|id, _| store.service(*id).is_some_and(is_active));
+        let moving = store.services().filter_map(|(_, object, _)| object.rebalance.as_ref()?.moving());
+        let mut busy: BTreeSet<NodeId> = moving.map(|moving| moving.to).collect();
+        let mut writes = Vec::new();
+        for (id, object, spec) in store.services() {
+            let after = match object.rebalance.as_ref().map(|last| (last, &last.state)) {
+                Some((last, RebalanceState::Moving(moving))) => {
+                    self.follow(id, *moving, store, &cluster, now).map(|result| match result {
+                        Ok(()) => Rebalance { moved: last.moved + 1, state: RebalanceState::Pending, ..*last },
+                        Err(reason) => Rebalance { state: RebalanceState::Failed(one_line(&reason)), ..*last },
+                    })
+                }
+                Some((last, RebalanceState::Pending)) => self.choose(id, last, store, &mut cluster, now),
+                None | Some((_, RebalanceState::Completed)) if scans && is_automatic(spec) => {
+                    self.choose(id, &Rebalance::new(false), store, &mut cluster, now).filter(Rebalance::is_active)
+                }
+                None | Some((_, RebalanceState::Completed | RebalanceState::Failed(_))) => None,
+            };
+            if let Some(after) = after.filter(|after| after.moving().is_none_or(|moving| busy.insert(moving.to))) {
+                writes.push(Write::Rebalance { id, version: object.index, before: object.rebalance.clone(), after });
+            }
+        }
+        writes
+    }
+
+    /// Notes that a node has failed or left.
+    pub(crate) fn note_outage(&mut self, node: NodeId) {
+        self.stability.note_outage(node);
+    }
+
+    /// Chooses the next move, or ends the rebalancing. Returns `None` while it has to wait.
+    fn choose(
+        &mut self,
+        id: ServiceId,
+        last: &Rebalance,
+        store: &Store,
+        cluster: &mut Cluster,
+        now: Time,
+    ) -> Option<Rebalance> {
+        let next = if let Some(node) = cluster.nodes.values().find(|node| node.suspect) {
+            if self.waited(id, Wait::SuspectNode, now) < STEP_TIMEOUT {
+                return None;
+            }
+            Err(format!("node {} is suspect", node.hostname))
+        } else {
+            self.waits.remove(&id);
+            moves::plan(id, store, cluster, |node| last.is_requested || self.stability.is_stable(node, now), 1)
+        };
+        let state = match next {
+            Ok(moves) => moves.first().copied().map_or(RebalanceState::Completed, RebalanceState::Moving),
+            Err(reason) if last.is_requested => RebalanceState::Failed(reason),
+            // No move has failed, so a later scan may go on.
+            Err(_) => RebalanceState::Completed,
+        };
+        Some(Rebalance { state, ..*last })
+    }
+
+    /// Returns the result of a move once the new task has failed, or has run for as long as an update would watch it.
+    fn follow(
+        &mut self,
+        id: ServiceId,
+        moving: TaskMove,
+        store: &Store,
+        cluster: &Cluster,
+        now: Time,
+    ) -> Option<Result<(), String>> {
+        let spec = store.service_spec(id)?;
+        let failed = |cause: &str| {
+            Some(Err(format!(
+                "failed to move {}.{} to {}: {cause}",
+                spec.name,
+                moving.slot,
+                store.hostname_or_id(moving.to)
+            )))
+        };
+        let tasks = store.slot(id, moving.slot).map_or(&[][..], |slot| &slot.tasks);
+        let report = |task: &SlotTask| store.report(task.node?, task.id);
+        let is_lost =
+            |task: &SlotTask| task.node.is_some_and(|node| cluster.nodes.get(&node).is_none_or(|node| node.failed));
+        let successor = tasks.iter().take_while(|task| task.id != moving.task).last();
+        match successor.map(|task| effective(task, report(task), is_lost(task))) {
+            Some(view) if view.state == TaskState::Running => {
+                let policy = spec.update_policy();
+                let period = Duration::from_nanos(policy.monitor.max(policy.delay));
+                let is_alone = tasks.iter().filter(|task| occupies(task, report(task)) && !is_lost(task)).count() == 1;
+                (self.waited(id, Wait::Monitor(moving), now) >= period && is_alone).then_some(Ok(()))
+            }
+            Some(view) if view.state == TaskState::Pending || view.state > TaskState::Running => {
+                failed(if view.error.is_empty() { &view.message } else { &view.error })
+            }
+            Some(_) | None if self.waited(id, Wait::Start(moving), now) < STEP_TIMEOUT => None,
+            Some(_) | None => failed(&format!("it did not run within {} minutes", STEP_TIMEOUT.as_secs() / 60)),
+        }
+    }
+
+    /// Returns for how long a service has been waiting for the same thing.
+    fn waited(&mut self, id: ServiceId, wait: Wait, now: Time) -> Duration {
+        let since = self.waits.get(&id).filter(|(known, _)| *known == wait).map_or(now, |(_, since)| *since);
+        self.waits.insert(id, (wait, since));
+        now.since(since)
+    }
+}

@@ -1,0 +1,73 @@
+//! Tells users what a rebalancing does or would do, and which services need one.
+
+use std::cell::LazyCell;
+
+use shoal_protocol::ServiceId;
+use shoal_protocol::docker_api::{PlannedMove, RebalanceStatus};
+use shoal_protocol::spec::rebalance::is_automatic;
+use shoal_protocol::value::{Rebalance, RebalanceState, TaskMove};
+
+use super::moves;
+use crate::findings::Findings;
+use crate::scheduler::Cluster;
+use crate::store::Store;
+
+/// Upper bound on the moves that a dry run lists. A rebalancing makes all of them.
+const LISTED_MOVES_MAX: usize = 200;
+
+/// Upper bound on the services that `status` names for running on one node.
+const LISTED_SERVICES_MAX: usize = 20;
+
+/// Returns the state of a service's rebalancing or, if none is active, the moves that one would make.
+pub(crate) fn status(service: ServiceId, store: &Store, cluster: impl FnOnce() -> Cluster) -> RebalanceStatus {
+    let last = store.service(service).and_then(|object| object.rebalance.as_ref());
+    let active = last.filter(|last| last.is_active());
+    let moves = match active {
+        Some(active) => Ok(Vec::from_iter(active.moving())),
+        None => moves::plan(service, store, &mut cluster(), |_| true, LISTED_MOVES_MAX),
+    };
+    let name = store.service_spec(service).map_or("", |spec| &spec.name);
+    let describe = |TaskMove { slot, from, to, .. }: &TaskMove| PlannedMove {
+        task: format!("{name}.{slot}"),
+        from: store.hostname_or_id(*from),
+        to: store.hostname_or_id(*to),
+    };
+    RebalanceStatus {
+        active: active.is_some(),
+        moves: moves.iter().flatten().map(describe).collect(),
+        refusal: moves.err().unwrap_or_default(),
+        moved: last.map(|last| last.moved),
+        error: last.and_then(failure).unwrap_or_default().to_owned(),
+    }
+}
+
+/// Reports services whose replicas share one node although others could take some, and labels that no longer act.
+pub(crate) fn check(store: &Store, cluster: impl FnOnce() -> Cluster, findings: &mut Findings) {
+    let mut cluster = LazyCell::new(cluster);
+    let mut listed = 0;
+    for (id, object, spec) in store.services() {
+        let name = &spec.name;
+        if let Some(reason) = object.rebalance.as_ref().and_then(failure).filter(|_| is_automatic(spec)) {
+            findings
+                .note(format!("{name} is no longer rebalanced: {reason}; 'shoal service rebalance {name}' goes on"));
+        }
+        let mut nodes = store.slots(id).flat_map(|(_, slot)| slot.current()).filter_map(|task| task.node).peekable();
+        if let Some(node) = nodes.next()
+            && nodes.peek().is_some()
+            && nodes.all(|other| other == node)
+            && listed < LISTED_SERVICES_MAX
+            && moves::plan(id, store, &mut cluster, |_| true, 1).is_ok_and(|moves| !moves.is_empty())
+        {
+            listed += 1;
+            findings.note(format!(
+                "all replicas of {name} run on {}, although other nodes are free; 'shoal service rebalance {name}' \
+                 spreads them",
+                store.hostname_or_id(node)
+            ));
+        }
+    }
+}
+
+fn failure(rebalance: &Rebalance) -> Option<&str> {
+    if let RebalanceState::Failed(reason) = &rebalance.state { Some(reason) } else { None }
+}

@@ -1,0 +1,35 @@
+//! The label by which a service asks to be spread again without a command.
+
+use super::{ModeKind, ServiceSpec, SpecError};
+
+/// Label whose value is [`AUTO`] or [`OFF`].
+pub const REBALANCE: &str = "shoal.rebalance";
+
+/// Value of [`REBALANCE`]: tasks move to nodes that have been well for some minutes.
+pub const AUTO: &str = "auto";
+
+/// Value of [`REBALANCE`], and the default: tasks move only on request.
+pub const OFF: &str = "off";
+
+/// Returns true if the service asks for automatic rebalancing.
+pub fn is_automatic(spec: &ServiceSpec) -> bool {
+    spec.labels.get(REBALANCE).is_some_and(|value| value == AUTO)
+}
+
+/// Returns true if a write sets the label to a value that it did not have. Only such a write is refused for it, since
+/// versions before 0.3 stored any label.
+pub fn is_changed(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> bool {
+    let value = spec.labels.get(REBALANCE);
+    value.is_some() && value != before.and_then(|before| before.labels.get(REBALANCE))
+}
+
+/// Refuses a label that could have no effect.
+pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
+    let reason = match spec.labels.get(REBALANCE).map(String::as_str) {
+        None | Some(OFF) => return Ok(()),
+        Some(AUTO) if matches!(spec.mode.kind(), ModeKind::Replicated { .. }) => return Ok(()),
+        Some(AUTO) => "only a replicated service can be rebalanced".to_owned(),
+        Some(other) => format!("'{other}' is not known: expected {AUTO} or {OFF}"),
+    };
+    Err(SpecError::Invalid(format!("label {REBALANCE}: {reason}")))
+}

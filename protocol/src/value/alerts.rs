@@ -1,0 +1,25 @@
+//! What the cluster's webhook has been told, so that the next holder of the catalog lease does not tell it again.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// The alerts that were sent and are not resolved yet.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Alerts {
+    /// Name of the secret with the webhook that got them.
+    pub webhook: Option<String>,
+    /// The message of each alert, by the key of its problem.
+    pub firing: BTreeMap<String, String>,
+    /// The reason why the webhook does not take the message that is due.
+    pub webhook_error: Option<String>,
+    /// The reason why the last heartbeat failed.
+    pub heartbeat_error: Option<String>,
+}
+
+impl Alerts {
+    /// Returns the size of the alerts in bytes.
+    pub fn bytes(&self) -> usize {
+        self.firing.iter().map(|(key, message)| key.len() + message.len()).sum()
+    }
+}

@@ -29,6 +29,7 @@ use crate::ingress::Forwarders;
 use crate::main_thread;
 
 mod addresses;
+mod alerts;
 mod api_server;
 pub mod backend;
 mod built_images;
@@ -130,8 +131,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let is_output_open = config.workers_read_all_logs;
     let own = backend::Own { status, is_locked, missing, storage: storage.clone(), is_output_open };
     image_gc::spawn(api_loop.clone(), config.image_rules());
-    let backend = backend::NodeBackend::new(api_loop.clone(), own, engine.clone(), events.clone());
-    let router = shoal_api::router(Arc::new(backend), metrics);
+    let backend = Arc::new(backend::NodeBackend::new(api_loop.clone(), own, engine.clone(), events.clone()));
+    alerts::spawn(api_loop.clone(), backend.clone());
+    let router = shoal_api::router(backend, metrics);
     let shutdown = CancellationToken::new();
     let servers = api_server::serve(&config, tls, &router, &shutdown).await?;
     std::fs::write(config.data_dir.join("shoald.pid"), format!("{}\n", std::process::id()))

@@ -15,14 +15,14 @@ use shoal_containers::driver::{DriverError, ImageInfo, LogLine, LogQuery, Proces
 use shoal_containers::moves::Moves;
 use shoal_control::overlay::Attachment;
 use shoal_identity::{Backup, Purpose, UnlockKey};
-use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
+use shoal_protocol::docker_api::{ContainerStats, JoinTokens, RebalanceStatus, TaskReachability};
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::ClusterSettings;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
-use shoal_protocol::{NodeId, ObjectId, TaskId, WallTime};
+use shoal_protocol::{NodeId, ObjectId, ServiceId, TaskId, WallTime};
 use tokio::io::AsyncRead;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
@@ -192,6 +192,9 @@ pub trait ShoalBackend {
     /// Lets the cluster continue from this manager's state alone. Fails while a majority of the voters answers. Returns
     /// the changes in that state that may never have been acknowledged.
     async fn recover(&self) -> Result<Vec<String>, ApiError>;
+
+    /// Returns the state of a service's rebalancing or, if none is active, the moves that one would make.
+    async fn rebalance_status(&self, service: ServiceId) -> Result<RebalanceStatus, ApiError>;
 
     /// Returns a backup from which the cluster can be restored. Fails on workers.
     async fn backup(&self) -> Result<Backup, ApiError>;

@@ -18,12 +18,14 @@ use prometheus_client::registry::Registry;
 use shoal_protocol::TaskState;
 
 use self::docker_compat::DockerMetrics;
+use self::services::ServiceMetrics;
 use self::tasks::TaskMetrics;
-use crate::snapshot::{NodeState, SnapshotQuery, StatusReport};
+use crate::snapshot::{NodeState, ServiceHealth, SnapshotQuery, StatusReport};
 use crate::system::info;
 use crate::{Api, ApiError};
 
 mod docker_compat;
+mod services;
 mod tasks;
 
 /// Timeout for the container counts from the engine or the disk. After it, a scrape gets the previous values.
@@ -52,6 +54,7 @@ pub struct Metrics {
     leases_held: Count,
     quarantined: Count,
     quorum: Count,
+    services: ServiceMetrics,
     usage: TaskMetrics,
     docker_compat: DockerMetrics,
 }
@@ -94,11 +97,24 @@ impl Metrics {
             quarantined.clone(),
         );
         registry.register("shoal_quorum", "1 if a majority of the voters answers, else 0", quorum.clone());
+        let services = ServiceMetrics::register(&mut registry);
         let usage = TaskMetrics::default();
         registry.register_collector(Box::new(usage.clone()));
         let docker_compat = DockerMetrics::register(&mut registry);
         let registry = Mutex::new(registry);
-        Self { registry, requests, latency, nodes, tasks, leases_held, quarantined, quorum, usage, docker_compat }
+        Self {
+            registry,
+            requests,
+            latency,
+            nodes,
+            tasks,
+            leases_held,
+            quarantined,
+            quorum,
+            services,
+            usage,
+            docker_compat,
+        }
     }
 
     pub fn count_request(&self, method: &Method, status: StatusCode, took: Duration) {
@@ -117,6 +133,13 @@ impl Metrics {
         let registry = self.registry.lock();
         encode(&mut text, &registry)?;
         Ok(text)
+    }
+
+    /// Replaces the metrics of all services.
+    pub fn set_services(&self, services: &[ServiceHealth]) {
+        // Another scrape must not see them half replaced.
+        let _registry = self.registry.lock();
+        self.services.set(services);
     }
 
     fn set_status(&self, status: &StatusReport) {
@@ -139,6 +162,7 @@ pub(super) async fn scrape(State(api): State<Api>) -> Result<impl IntoResponse, 
         api.backend.snapshot(SnapshotQuery { states: true, ..SnapshotQuery::default() }).await,
     ) {
         api.metrics.set_status(&status);
+        api.metrics.set_services(&snapshot.service_health);
         for state in TaskState::ALL {
             let count = snapshot.states.get(&state).copied().unwrap_or(0);
             api.metrics.tasks.get_or_create(&StateLabels { state: state.name() }).set(count);

@@ -15,6 +15,7 @@ mod layers;
 pub(crate) mod network_check;
 pub(crate) mod page;
 mod recovery;
+mod services;
 pub(crate) mod stats;
 mod status;
 mod upgrade;
@@ -35,6 +36,9 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/tasks/{id}/image", get(built_images::of_task))
         .route("/shoal/tagged", get(resolve_image::tagged))
         .route("/shoal/services/{name}/image", get(resolve_image::changed))
+        .route("/shoal/services/{name}/run", post(services::run))
+        .route("/shoal/services/{name}/rebalance", get(services::rebalance_status).post(services::rebalance))
+        .route("/shoal/problems", get(status::local_problems))
         .route("/shoal/self/{what}", post(nodes::drain_or_resume_peer))
         .route("/shoal/upgrade", get(upgrade::show).post(upgrade::finish))
         .route("/shoal/recover", post(recovery::recover))

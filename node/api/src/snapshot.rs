@@ -5,13 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 
 use serde::Serialize;
+use shoal_control::findings::Problem;
 use shoal_protocol::docker_api::VirtualIp;
 use shoal_protocol::object::network::INGRESS;
 use shoal_protocol::object::{Kind, ObjectHead};
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{NodeSpec, ServiceSpec};
 use shoal_protocol::token::Role;
-use shoal_protocol::value::{ClusterObject, NodeObject, NodeStatus, Progress, ServiceObject, SlotTask, TaskReport};
+use shoal_protocol::value::{
+    ClusterObject, NodeObject, NodeStatus, Progress, Runs, ServiceObject, SlotTask, TaskReport,
+};
 use shoal_protocol::{Level, NodeId, ObjectId, ServiceId, TaskState, WallTime};
 
 pub mod source;
@@ -94,6 +97,8 @@ pub struct Snapshot {
     pub states: BTreeMap<TaskState, u64>,
     /// Number of running tasks on each node; empty unless requested.
     pub running: BTreeMap<NodeId, u64>,
+    /// What metrics tell of each service; requested together with `states`.
+    pub service_health: Vec<ServiceHealth>,
     /// The under-replicated services; empty unless requested.
     pub under_replicated: Vec<UnderReplicatedService>,
     /// Notes about volumes that need the user's attention; requested together with `under_replicated`.
@@ -207,6 +212,17 @@ pub struct TaskCounts {
     pub completed: u64,
 }
 
+/// A service, as metrics see it.
+#[derive(Debug, Clone, Default)]
+pub struct ServiceHealth {
+    /// The service's name.
+    pub name: String,
+    /// Number of tasks that should run and do not.
+    pub missing_tasks: u64,
+    /// The runs of a scheduled job.
+    pub runs: Option<Runs>,
+}
+
 /// A task, as a request sees it.
 #[derive(Debug, Clone)]
 pub struct TaskView {
@@ -314,6 +330,9 @@ pub struct StatusReport {
     pub agree: bool,
     /// Problems of the cluster; empty if it is healthy.
     pub warnings: Vec<String>,
+    /// The same problems with their keys, for alerts.
+    #[serde(skip)]
+    pub problems: Vec<Problem>,
     /// Features that this node's setup lacks, which is no fault.
     pub notes: Vec<String>,
     /// Services that lack tasks. These are problems of their users, not of the cluster.

@@ -147,6 +147,8 @@ fn service(store: &mut Store, id: ServiceId, spec: &str, index: u64) {
         credentials: None,
         previous_credentials: None,
         update: None,
+        runs: None,
+        rebalance: None,
         ports,
     };
     put(store, Key::Service(id), &value::Value::Service(object));
@@ -507,6 +509,10 @@ impl LogsBackend for FakeBackend {
 impl ShoalBackend for FakeBackend {
     async fn recover(&self) -> Result<Vec<String>, ApiError> {
         Err(ApiError::invalid("a majority answers"))
+    }
+
+    async fn rebalance_status(&self, _: ServiceId) -> Result<shoal_protocol::docker_api::RebalanceStatus, ApiError> {
+        Err(ApiError::unsupported("rebalancing"))
     }
 
     async fn backup(&self) -> Result<Backup, ApiError> {

@@ -26,14 +26,14 @@ use shoal_control::core::{Control, Event};
 use shoal_control::findings::Findings;
 use shoal_control::renewal::Validity;
 use shoal_identity::{Backup, Purpose, UnlockKey};
-use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
+use shoal_protocol::docker_api::{ContainerStats, JoinTokens, RebalanceStatus, TaskReachability};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
-use shoal_protocol::{NodeId, Now, ObjectId, TaskId, WallTime};
+use shoal_protocol::{NodeId, Now, ObjectId, ServiceId, TaskId, WallTime};
 use tokio::io::AsyncRead;
 use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
@@ -143,7 +143,7 @@ fn snapshot(control: &Control, want: &SnapshotQuery) -> Snapshot {
 fn status(
     control: &Control,
     links: &BTreeMap<NodeId, LinkFacts>,
-    (troubles, notes): (Vec<String>, Vec<String>),
+    Findings { problems, notes }: Findings,
     expires: WallTime,
     now: Now,
 ) -> StatusReport {
@@ -173,7 +173,7 @@ fn status(
             .collect(),
         level: store.level(),
         quarantined: store.quarantined().len(),
-        failures: control.warnings().into_iter().chain(troubles).collect(),
+        failures: control.findings().problems.into_iter().chain(problems).collect(),
         notes,
         certificate: Validity { expires, lifetime },
         now: now.wall,
@@ -216,15 +216,12 @@ impl SnapshotBackend for NodeBackend {
         let shells = self.shells().await?;
         let failure = shells.disk.failure().and_then(|failure| failure.warning(self.now()));
         let obstacle = shells.driver.host_problem().map(|why| format!("no container can start on this node: {why}"));
-        let shells_say = (
-            failure
-                .into_iter()
-                .chain(shells.disk.metrics().slow_disk_warning())
-                .chain(obstacle)
-                .chain(shells.driver.damage_warnings())
-                .collect(),
-            shells.driver.limitation().into_iter().collect(),
-        );
+        let mut shells_say = Findings::default();
+        shells_say.local("store", failure);
+        shells_say.local("slow-disk", shells.disk.metrics().slow_disk_warning());
+        shells_say.local("driver", obstacle);
+        shells_say.local("containers", shells.driver.damage_warnings());
+        shells_say.notes.extend(shells.driver.limitation());
         let certificate = *shells.certificate.borrow();
         let peers = shells.transport.peers();
         self.read_control(move |control, now| {
@@ -234,6 +231,7 @@ impl SnapshotBackend for NodeBackend {
             };
             let report = status(control, &peers.into_iter().map(link).collect(), shells_say, certificate, now);
             let mut findings = Findings::default();
+            control.check_services(now, &mut findings);
             if let Some(message) = control.overdue_rotation(now.time) {
                 findings.problem("key-rotation", message);
             }
@@ -384,6 +382,10 @@ impl LogsBackend for NodeBackend {
 impl ShoalBackend for NodeBackend {
     async fn recover(&self) -> Result<Vec<String>, ApiError> {
         self.change(|reply| Command::Recover { reply }).await
+    }
+
+    async fn rebalance_status(&self, service: ServiceId) -> Result<RebalanceStatus, ApiError> {
+        self.read_control(move |control, _| control.rebalance_status(service)).await
     }
 
     async fn backup(&self) -> Result<Backup, ApiError> {

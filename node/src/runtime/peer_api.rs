@@ -34,7 +34,8 @@ pub(super) async fn call_peer(
 /// Returns true if a peer may send this request. Any node may drain or resume itself, and read task statistics, network
 /// checks, layers by digest, the built images of its tasks, the list of volumes, volumes offered to it, and task logs
 /// (a worker only those of its own services). Managers may also list and load images, manage volumes, and exec, attach
-/// or copy files in task containers. Everything else goes through the replicated state or a lease holder.
+/// or copy files in task containers, and read this node's problems. Everything else goes through the replicated state
+/// or a lease holder.
 fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
     let task_route = path.strip_prefix("/tasks/").and_then(|rest| rest.split_once('/')).map(|(_, what)| what);
     let is_exec =
@@ -44,7 +45,7 @@ fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
     match *method {
         Method::GET | Method::HEAD | Method::PUT if task_route == Some("archive") => is_manager,
         Method::GET if matches!(path, "/shoal/networks/check" | "/shoal/stats" | "/shoal/volumes") => true,
-        Method::GET if matches!(path, "/shoal/paths" | "/shoal/tagged") => is_manager,
+        Method::GET if matches!(path, "/shoal/paths" | "/shoal/problems" | "/shoal/tagged") => is_manager,
         Method::GET if path.starts_with("/shoal/layers/") || task_route == Some("image") => true,
         Method::GET => task_route == Some("logs") || is_manager && (is_volume || is_exec || path == "/shoal/images"),
         Method::POST => {

@@ -1,7 +1,8 @@
 //! Services in the format of Docker's API.
 
+use shoal_control::schedule::is_suspended;
 use shoal_protocol::WallTime;
-use shoal_protocol::docker_api::{Endpoint, JobStatus, Service, ServiceStatus, UpdateStatus, Version};
+use shoal_protocol::docker_api::{Endpoint, JobStatus, ScheduleStatus, Service, ServiceStatus, UpdateStatus, Version};
 use shoal_protocol::spec::{EndpointSpec, ModeKind, ServiceSpec};
 use shoal_protocol::value::{Progress, UpdateState};
 
@@ -50,16 +51,38 @@ pub(crate) fn service(view: &ServiceView, extras: Extras) -> Service {
             running_tasks: view.counts.running,
             // For a job, this is the number of tasks that may run at once, regardless of the remaining work.
             desired_tasks: match view.spec.mode.kind() {
+                ModeKind::ReplicatedJob { .. } if object.is_idle() => 0,
                 ModeKind::ReplicatedJob { completions, concurrent } => concurrent.min(completions),
                 ModeKind::Replicated { .. } | ModeKind::Global | ModeKind::GlobalJob => view.counts.desired,
             },
             completed_tasks: view.counts.completed,
         }),
-        // Every change of a job runs it again.
-        job_status: is_job.then(|| JobStatus {
-            job_iteration: Version { index: iteration(object.index) },
-            last_execution: object.updated.to_string(),
-        }),
+        job_status: is_job.then(|| job_status(view)),
+    }
+}
+
+/// Returns the last run of a job. Unless it has a schedule, that began with its last change.
+fn job_status(ServiceView { object, spec, .. }: &ServiceView) -> JobStatus {
+    let last_run = object.runs.as_ref().and_then(|runs| runs.last).map(|run| run.time);
+    let show = |time: Option<WallTime>| time.map_or_else(String::new, |time| time.to_string());
+    let schedule = object.runs.as_ref().map(|runs| {
+        let failure = runs.last_failure.as_ref();
+        ScheduleStatus {
+            running: runs.active().is_some(),
+            failing: runs.is_failing,
+            last_run: show(last_run),
+            next_run: show(runs.next.filter(|_| !is_suspended(spec.mode.kind()))),
+            last_success: show(runs.last_success),
+            last_failure: show(failure.map(|failure| failure.time)),
+            error: failure.map_or_else(String::new, |failure| failure.reason.clone()),
+            failed_task: failure.and_then(|failure| failure.task).map_or_else(String::new, |task| task.to_string()),
+            skipped: runs.skipped,
+        }
+    });
+    JobStatus {
+        job_iteration: Version { index: iteration(object.run_index()) },
+        last_execution: last_run.unwrap_or(object.updated).to_string(),
+        schedule,
     }
 }
 

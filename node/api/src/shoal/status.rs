@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
+use shoal_control::findings::{LOCAL, Problem};
 use shoal_protocol::value::UpdateState;
 
 use crate::snapshot::{LeaseReport, Selector, ServiceView, SnapshotQuery};
@@ -22,6 +23,12 @@ pub(super) async fn status(State(api): State<Api>) -> Result<Json<StatusReport>,
     report.notes.extend(snapshot.services.iter().filter_map(paused_update_note).chain(snapshot.notes));
     report.services = snapshot.under_replicated;
     Ok(Json(report))
+}
+
+/// `GET /shoal/problems`: the problems that only this node knows of, for the manager that sends alerts.
+pub(super) async fn local_problems(State(api): State<Api>) -> Result<Json<Vec<Problem>>, ApiError> {
+    let problems = api.backend.status().await?.problems;
+    Ok(Json(problems.into_iter().filter(|problem| problem.key.starts_with(LOCAL)).collect()))
 }
 
 /// Returns a note if the update of a service is paused. Its old tasks keep running, so it is not under-replicated.

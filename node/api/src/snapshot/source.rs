@@ -77,6 +77,7 @@ impl Source<'_> {
             tasks_omitted: tasks_left_out,
             states,
             running,
+            service_health: if query.states { self.service_health() } else { Vec::new() },
             under_replicated: query.under_replicated_at.map(|now| self.under_replicated(now)).unwrap_or_default(),
             notes: query.under_replicated_at.map(|_| self.data_notes()).unwrap_or_default(),
             objects: query.objects.as_ref().map_or_else(Vec::new, |(kind, selector)| self.objects(*kind, selector)),
@@ -265,7 +266,7 @@ impl Source<'_> {
                 let state = self.state_of(task, up);
                 let wanted = task.desired <= TaskState::Running;
                 if mode.is_job() {
-                    is_done |= is_complete(task, report, object.index);
+                    is_done |= is_complete(task, report, object.run_index());
                 } else if spec.stays_complete() {
                     // An earlier success must not hide that the last run failed.
                     is_done |= age == 0 && state == TaskState::Complete && task.desired != TaskState::Remove;
@@ -279,6 +280,7 @@ impl Source<'_> {
         }
         counts.desired = match mode.kind() {
             ModeKind::Replicated { replicas } => replicas,
+            ModeKind::ReplicatedJob { .. } if object.is_idle() => 0,
             ModeKind::ReplicatedJob { completions, concurrent } => {
                 concurrent.min(completions.saturating_sub(counts.completed))
             }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use shoal_control::findings::Findings;
+use shoal_control::findings::{Findings, Problem};
 use shoal_control::renewal::Validity;
 use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::value::NodeStatus;
@@ -11,6 +11,9 @@ use shoal_protocol::{ClusterId, Level, NodeId, WallTime};
 
 use super::{LeaseReport, LinkReport, NodeReport, NodeState, StatusReport};
 use crate::render::INCOMPATIBLE;
+
+/// Key of the problem that a majority of the voters does not answer.
+pub const QUORUM: &str = "quorum";
 
 /// The facts from which a node judges the health of its cluster.
 #[derive(Debug, Clone)]
@@ -31,8 +34,8 @@ pub struct StatusFacts {
     pub level: Level,
     /// Number of records that this node cannot read.
     pub quarantined: usize,
-    /// Present failures of this node, as texts for users.
-    pub failures: Vec<String>,
+    /// Present failures of this node.
+    pub failures: Vec<Problem>,
     /// Features that this node's setup lacks, as texts for users.
     pub notes: Vec<String>,
     /// The expiry of this node's certificate, and the lifetime of new ones.
@@ -90,7 +93,7 @@ impl StatusReport {
         let mut digests = answering().filter_map(|node| node.digest);
         let first = digests.next();
         let agree = digests.all(|digest| Some(digest) == first);
-        Self {
+        let report = Self {
             cluster: facts.cluster.map_or_else(String::new, |cluster| cluster.to_string()),
             node: facts.me,
             quorum: facts.quorum,
@@ -99,17 +102,20 @@ impl StatusReport {
             leases: facts.leases.iter().map(lease).collect(),
             nodes: facts.nodes.iter().map(node).collect(),
             agree,
-            warnings: warnings(facts),
+            warnings: Vec::new(),
+            problems: Vec::new(),
             notes: facts.notes.iter().cloned().chain(unfinished_upgrade(facts)).collect(),
             services: Vec::new(),
             quarantined: facts.quarantined as u64,
-        }
+        };
+        report.with(check(facts))
     }
 
     /// Adds the results of further checks.
     #[must_use]
     pub fn with(mut self, findings: Findings) -> Self {
-        self.warnings.extend(findings.problems.into_iter().map(|problem| problem.message));
+        self.warnings.extend(findings.problems.iter().map(|problem| problem.message.clone()));
+        self.problems.extend(findings.problems);
         self.notes.extend(findings.notes);
         self
     }
@@ -202,8 +208,8 @@ fn certificate_warning(facts: &StatusFacts) -> Option<String> {
     }
 }
 
-fn warnings(facts: &StatusFacts) -> Vec<String> {
-    let mut warnings = Vec::new();
+fn check(facts: &StatusFacts) -> Findings {
+    let mut findings = Findings::default();
     if !facts.quorum {
         let silent = unreachable_voters(facts);
         let names = if silent.is_empty() { String::new() } else { format!(" ({})", silent.join(", ")) };
@@ -211,7 +217,7 @@ fn warnings(facts: &StatusFacts) -> Vec<String> {
         let is_lost =
             !facts.nodes.iter().any(|node| node.state == NodeState::Incompatible && facts.voters.contains(node.id));
         let remedy = "; if they are lost for good, run 'shoal recover' on a remaining manager";
-        warnings.push(format!(
+        findings.problem(QUORUM, format!(
             "no quorum: a majority of the {} voters does not answer{names}; reads work and tasks go on, writes are refused{}",
             facts.voters.members.len(),
             if is_lost { remedy } else { "" }
@@ -219,31 +225,36 @@ fn warnings(facts: &StatusFacts) -> Vec<String> {
     }
     let new = new_voters(facts);
     if !new.is_empty() {
-        warnings
-            .push(format!("not in place yet as voters: {}; until then no other voter should be lost", new.join(", ")));
+        findings.problem(
+            "voters",
+            format!("not in place yet as voters: {}; until then no other voter should be lost", new.join(", ")),
+        );
     }
     let free: Vec<String> =
         facts.leases.iter().filter(|lease| lease.holder.is_none()).map(|lease| lease.lease.to_string()).collect();
     if !free.is_empty() && facts.quorum {
-        warnings.push(format!("leases without a holder: {}", free.join(", ")));
+        findings.problem("leases", format!("leases without a holder: {}", free.join(", ")));
     }
     for node in &facts.nodes {
         let name = name(node);
         if node.state == NodeState::Incompatible {
-            warnings.push(format!("{name} {INCOMPATIBLE}"));
+            findings.problem(format!("node/{}", node.id), format!("{name} {INCOMPATIBLE}"));
         } else if node.state != NodeState::Ready {
-            warnings.push(format!("node {name} is {}", node.state.name()));
+            findings.problem(format!("node/{}", node.id), format!("node {name} is {}", node.state.name()));
         }
         for (port, error) in node.status.iter().flat_map(|status| &status.port_errors) {
-            warnings.push(format!("node {name} cannot publish port {port}: {error}"));
+            findings.problem(
+                format!("port/{}/{port}", node.id),
+                format!("node {name} cannot publish port {port}: {error}"),
+            );
         }
     }
     if facts.quarantined > 0 {
-        warnings.push(format!("{} records cannot be read by this version", facts.quarantined));
+        findings.problem("records", format!("{} records cannot be read by this version", facts.quarantined));
     }
-    warnings.extend(facts.failures.iter().cloned());
-    warnings.extend(certificate_warning(facts));
-    warnings
+    findings.problems.extend(facts.failures.iter().cloned());
+    findings.local("certificate", certificate_warning(facts));
+    findings
 }
 
 /// Returns true if a node with this status runs an older version than this one, or one that is not known.
@@ -366,10 +377,11 @@ mod tests {
     #[test]
     fn faults_of_this_node_become_warnings() {
         let mut facts = facts();
-        facts.failures = vec!["this node's disk refuses writes: full".to_owned()];
+        let full = "this node's disk refuses writes: full";
+        facts.failures = vec![Problem { key: "local/disk".to_owned(), message: full.to_owned() }];
         facts.nodes[1].status.as_mut().unwrap().port_errors.insert(80, "address in use".to_owned());
         facts.nodes[1].state = NodeState::Suspect;
-        let want = ["node n2 is suspect", "node n2 cannot publish port 80: address in use", &facts.failures[0]];
+        let want = ["node n2 is suspect", "node n2 cannot publish port 80: address in use", full];
         assert_eq!(StatusReport::new(&facts).warnings, want);
         for (days, want) in [(82, None), (84, Some("no manager has renewed it")), (90, Some("--join ADDRESS --token"))]
         {

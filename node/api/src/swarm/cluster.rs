@@ -175,6 +175,9 @@ pub(crate) async fn update(
     if !spec.on_node_loss.is_empty() {
         require_level(snapshot.level, Level::DATA_RULES, "the cluster's rule for lost nodes")?;
     }
+    if spec.alert_webhook.is_some() || spec.alert_heartbeat.is_some() || spec.alert_delay != 0 {
+        require_level(snapshot.level, Level::ALERTS, "sending alerts")?;
+    }
     let cluster = snapshot.cluster.ok_or_else(settings_missing)?;
     let requested = settings::apply(&spec, &cluster)?;
     let tokens = [(Role::Worker, query.rotate_worker_token), (Role::Manager, query.rotate_manager_token)];

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use shoal_protocol::value::ServiceObject;
 use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId};
 use tokio::time::timeout;
 
@@ -21,6 +22,13 @@ impl Api {
         self.wait_for(selection, index, |snapshot| snapshot.services.first().map(|service| service.object.index)).await;
     }
 
+    /// Waits likewise for a write that leaves the index of a service as it is.
+    pub(crate) async fn wait_until_service(&self, id: ServiceId, has_arrived: impl Fn(&ServiceObject) -> bool) {
+        let selection = SnapshotQuery { services: Selector::Named(vec![id.to_string()]), ..SnapshotQuery::default() };
+        self.wait_until(selection, |snapshot| snapshot.services.iter().all(|service| has_arrived(&service.object)))
+            .await;
+    }
+
     /// Waits for a write of a node, as [`Self::wait_for_service`] does.
     pub(crate) async fn wait_for_node(&self, id: NodeId, index: u64) {
         let selection = SnapshotQuery { nodes: Selector::Named(vec![id.to_string()]), ..SnapshotQuery::default() };
@@ -35,14 +43,18 @@ impl Api {
     }
 
     async fn wait_for(&self, selection: SnapshotQuery, index: u64, index_of: impl Fn(&Snapshot) -> Option<u64>) {
+        let has_arrived = move |snapshot: &Snapshot| match index_of(snapshot) {
+            Some(stored) => index > 0 && stored >= index,
+            None => index == 0,
+        };
+        self.wait_until(selection, has_arrived).await;
+    }
+
+    async fn wait_until(&self, selection: SnapshotQuery, has_arrived: impl Fn(&Snapshot) -> bool) {
         let Ok(mut changes) = self.backend.watch_changes().await else { return };
         let arrives = async {
             while let Ok(snapshot) = self.backend.snapshot(selection.clone()).await {
-                let has_arrived = match index_of(&snapshot) {
-                    Some(stored) => index > 0 && stored >= index,
-                    None => index == 0,
-                };
-                if has_arrived || changes.changed().await.is_err() {
+                if has_arrived(&snapshot) || changes.changed().await.is_err() {
                     return;
                 }
             }

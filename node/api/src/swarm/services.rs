@@ -7,8 +7,8 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use serde::Deserialize;
 use shoal_protocol::docker_api::{Created, Updated};
-use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::volume_sharing::{self, SHARED};
+use shoal_protocol::spec::{ServiceSpec, rebalance, schedule};
 use shoal_protocol::write::{CredentialsChange, Write};
 use shoal_protocol::{Level, ServiceId};
 
@@ -173,6 +173,21 @@ impl Api {
         if is_shared(&spec) && !before.is_some_and(is_shared) {
             let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
             require_level(level, Level::DATA_RULES, "a volume that replicas share")?;
+        }
+        if schedule::is_changed(&spec, before) {
+            require_level(
+                self.backend.snapshot(SnapshotQuery::default()).await?.level,
+                Level::SCHEDULES,
+                "a schedule",
+            )?;
+        }
+        if rebalance::is_changed(&spec, before) {
+            require_level(
+                self.backend.snapshot(SnapshotQuery::default()).await?.level,
+                Level::REBALANCING,
+                "rebalancing",
+            )?;
+            rebalance::validate(&spec)?;
         }
         if let Some(setting) = spec.task_template.container_spec.extended_setting() {
             let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;

@@ -81,6 +81,7 @@ impl Member {
         let rotate = cluster.rotate || what.keys;
         let shown = what.shown.clone().unwrap_or_else(|| cluster.shown.clone());
         let mut changed = ClusterObject { index: version, settings, shown, rotate, ..cluster.clone() };
+        self.check_alert_urls(&changed)?;
         if what.tokens.is_empty() && relocking == UnlockKeyChange::Keep {
             return Ok(changed);
         }

@@ -180,6 +180,8 @@ async fn one_of_each(all: &AllMetrics) {
     InstrumentedDriver::wrap(driver, all.shells.driver.clone()).list().await.unwrap();
     all.shells.health.record(PEER, shoal_control::view::Health::Suspect);
     crate::ingress::metrics::touch(&all.shells.ingress, PublishedPort::tcp(80));
+    all.api
+        .set_services(&[shoal_api::snapshot::ServiceHealth { runs: Some(Default::default()), ..Default::default() }]);
     all.api.record_task(TaskUsage { memory_bytes: Some(1), ..TaskUsage::default() });
     all.api.count_request(&axum::http::Method::GET, axum::http::StatusCode::OK, Duration::ZERO);
 }

@@ -12,7 +12,7 @@ use shoal_protocol::value::{ServiceObject, Slot, SlotTask};
 use shoal_protocol::{NodeId, ServiceId, TaskState, WallTime};
 
 use super::Source;
-use crate::snapshot::{TaskCounts, UnderReplicatedService};
+use crate::snapshot::{ServiceHealth, TaskCounts, UnderReplicatedService};
 
 /// How long a task may take to start, without an error, before it counts as missing.
 const START_GRACE: Duration = Duration::from_secs(30);
@@ -32,6 +32,18 @@ impl Source<'_> {
             Some(UnderReplicatedService { id, name: spec.name.clone(), running, desired, reason })
         };
         self.store.services().filter_map(shortfall).collect()
+    }
+
+    /// Returns what metrics tell of each service.
+    pub(super) fn service_health(&self) -> Vec<ServiceHealth> {
+        let up = self.live_nodes();
+        let health = |(id, object, spec): (ServiceId, &ServiceObject, &ServiceSpec)| {
+            let TaskCounts { running, desired, completed } = self.counts(id, object, spec, &up);
+            let done = if spec.stays_complete() { completed } else { 0 };
+            let missing_tasks = desired.saturating_sub(running + done);
+            ServiceHealth { name: spec.name.clone(), missing_tasks, runs: object.runs.clone() }
+        };
+        self.store.services().map(health).collect()
     }
 
     fn service_reason(
@@ -151,6 +163,8 @@ mod tests {
             credentials: None,
             previous_credentials: None,
             update: None,
+            runs: None,
+            rebalance: None,
         };
         put(Key::Service(SERVICE), NODE, Value::Service(service));
         for (number, tasks_of_slot) in (1..).zip(slots) {

@@ -40,6 +40,8 @@ impl Source<'_> {
             credentials: None,
             previous_credentials: None,
             update: None,
+            runs: None,
+            rebalance: None,
         };
         Some((object, spec, reason))
     }

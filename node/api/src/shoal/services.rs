@@ -1,0 +1,59 @@
+//! `/shoal/services/{name}/run` and `/rebalance`: starts a scheduled job now, and spreads a service's tasks again.
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use shoal_protocol::Level;
+use shoal_protocol::docker_api::{RebalanceStatus, Service};
+use shoal_protocol::value::Rebalance;
+use shoal_protocol::write::Write;
+
+use crate::render::{self, Extras};
+use crate::swarm::require_level;
+use crate::{Api, ApiError};
+
+/// `POST /shoal/services/{name}/run`: returns the service with the run that was started.
+pub(super) async fn run(State(api): State<Api>, Path(name): Path<String>) -> Result<Json<Service>, ApiError> {
+    let (snapshot, service) = api.service(&name, false).await?;
+    require_level(snapshot.level, Level::SCHEDULES, "a schedule")?;
+    let written = api.backend.write(Write::RunJob { id: service.id }).await?;
+    api.wait_until_service(service.id, |object| object.covers(written.index)).await;
+    let (_, service) = api.service(&service.id.to_string(), false).await?;
+    if !service.object.covers(written.index) {
+        return Err(ApiError::unavailable("the run was started, but this node has not heard of it yet"));
+    }
+    Ok(Json(render::service(&service, Extras::default())))
+}
+
+/// `GET /shoal/services/{name}/rebalance`.
+pub(super) async fn rebalance_status(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Json<RebalanceStatus>, ApiError> {
+    let (_, service) = api.service(&name, false).await?;
+    Ok(Json(api.backend.rebalance_status(service.id).await?))
+}
+
+/// `POST /shoal/services/{name}/rebalance`: begins a rebalancing, or takes over the one that the label has begun.
+pub(super) async fn rebalance(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Json<RebalanceStatus>, ApiError> {
+    let (snapshot, service) = api.service(&name, false).await?;
+    require_level(snapshot.level, Level::REBALANCING, "rebalancing")?;
+    let id = service.id;
+    let refusal = api.backend.rebalance_status(id).await?.refusal;
+    if !refusal.is_empty() {
+        return Err(ApiError::new(StatusCode::CONFLICT, format!("{} is not rebalanced: {refusal}", service.spec.name)));
+    }
+    let before = service.object.rebalance;
+    let active = before.clone().filter(Rebalance::is_active);
+    let after = active.map_or_else(|| Rebalance::new(true), |active| Rebalance { is_requested: true, ..active });
+    if before.as_ref() != Some(&after) {
+        api.backend
+            .write(Write::Rebalance { id, version: service.object.index, before: before.clone(), after })
+            .await?;
+        api.wait_until_service(id, |object| object.rebalance != before).await;
+    }
+    Ok(Json(api.backend.rebalance_status(id).await?))
+}

@@ -1,0 +1,150 @@
+//! Sends alerts and heartbeats, by the rules in [`shoal_control::alerts`].
+//!
+//! This is a task of its own, so a webhook that hangs holds up nothing but the next alerts. The holder of the catalog
+//! lease sends them. Without a quorum there is no holder, so the first of the remaining voters reports that alone.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_api::SwarmBackend;
+use shoal_control::alerts::{self, Alerter, DELAY_DEFAULT, LocalProblems, Message};
+use shoal_control::view::Health;
+use shoal_protocol::ClusterId;
+use shoal_protocol::lease::LeaseId;
+use shoal_protocol::token::Role;
+use shoal_protocol::value::Alerts;
+use shoal_protocol::write::Write;
+
+use self::endpoint::Endpoint;
+use super::backend::NodeBackend;
+use super::clock;
+use super::command::LoopHandle;
+use super::member::Member;
+
+mod endpoint;
+mod problems;
+
+/// What one round needs of the cluster's state.
+struct Round {
+    cluster: ClusterId,
+    webhook: Option<Endpoint>,
+    heartbeat: Option<Endpoint>,
+    delay: Duration,
+    stored: Alerts,
+    is_holder: bool,
+    /// `None` while there is a quorum; else whether this node is the one to say so.
+    reports_lost_quorum: Option<bool>,
+}
+
+/// The state of the holder of the catalog lease.
+#[derive(Default)]
+struct Holder {
+    alerter: Alerter,
+    local: LocalProblems,
+    /// What was sent, while the catalog does not have it.
+    unsaved: Option<Alerts>,
+}
+
+/// The alert about a lost quorum, which cannot be stored.
+#[derive(Default)]
+struct QuorumAlert {
+    alerter: Alerter,
+    alerts: Alerts,
+}
+
+/// Spawns the task that sends alerts whenever this node is the one to do so.
+pub(super) fn spawn(event_loop: LoopHandle, backend: Arc<NodeBackend>) {
+    tokio::spawn(async move {
+        let mut holder = Holder::default();
+        let mut quorum = QuorumAlert::default();
+        loop {
+            let round = event_loop.read_member(|member| Ok(Round::read(member))).await.ok().flatten();
+            match &round {
+                Some(round) if round.is_holder => holder.run(round, &event_loop, &backend).await,
+                Some(_) | None => holder = Holder::default(),
+            }
+            match &round {
+                Some(round) if round.webhook.is_some() => quorum.run(round, &backend).await,
+                Some(_) | None => quorum = QuorumAlert::default(),
+            }
+            tokio::time::sleep(alerts::interval(round.map_or(DELAY_DEFAULT, |round| round.delay))).await;
+        }
+    });
+}
+
+impl Round {
+    /// Returns `None` on a worker.
+    fn read(member: &Member) -> Option<Self> {
+        let control = member.control();
+        let cluster = control.store().cluster().filter(|_| control.role() == Role::Manager)?;
+        let settings = cluster.shown();
+        let now = clock::now().time;
+        let mut voters = control.leases().voters().members.iter().copied();
+        let first = voters.find(|voter| control.nodes().health(*voter) == Health::Alive);
+        Some(Self {
+            cluster: cluster.id,
+            webhook: settings.alert_webhook.map(|secret| Endpoint::read(member, secret)),
+            heartbeat: settings.alert_heartbeat.map(|secret| Endpoint::read(member, secret)),
+            delay: if settings.alert_delay == 0 { DELAY_DEFAULT } else { Duration::from_nanos(settings.alert_delay) },
+            stored: control.store().alerts().cloned().unwrap_or_default(),
+            is_holder: control.writable_epoch(LeaseId::CATALOG, now).is_some(),
+            reports_lost_quorum: (!control.has_quorum(now)).then(|| first.is_none_or(|first| first == control.me())),
+        })
+    }
+
+    /// Sends a message. Without a webhook it counts as delivered, since its alerts still have to stop the heartbeat.
+    async fn deliver(&self, message: Message, alerter: &mut Alerter, alerts: &mut Alerts) {
+        let result = match &self.webhook {
+            Some(webhook) => webhook.post(&format!("{}(shoal cluster {})", message.text, self.cluster)).await,
+            None => Ok(()),
+        };
+        match &result {
+            Ok(()) => tracing::info!(text = message.text.trim_end(), "alerts changed"),
+            Err(error) => tracing::warn!(%error, "failed to call the webhook; retrying"),
+        }
+        alerter.handle_delivery(message, result, alerts, clock::now().time);
+    }
+}
+
+impl Holder {
+    async fn run(&mut self, round: &Round, event_loop: &LoopHandle, backend: &NodeBackend) {
+        let mut alerts = self.unsaved.take().unwrap_or_else(|| round.stored.clone());
+        let webhook = round.webhook.as_ref().map(|webhook| webhook.secret.clone());
+        let is_enabled = round.webhook.is_some() || round.heartbeat.is_some();
+        if alerts.webhook != webhook || !is_enabled {
+            // Another webhook has heard nothing yet.
+            alerts = Alerts { webhook, ..Alerts::default() };
+            *self = Self::default();
+        }
+        if is_enabled && let Some(problems) = problems::of_cluster(event_loop, backend, &mut self.local, &alerts).await
+        {
+            let due = self.alerter.observe(problems, &mut alerts, round.delay, clock::now().time);
+            if let Some(message) = due.message {
+                round.deliver(message, &mut self.alerter, &mut alerts).await;
+            }
+            match &round.heartbeat {
+                Some(heartbeat) if due.heartbeat => alerts.heartbeat_error = heartbeat.get().await.err(),
+                Some(_) => {}
+                None => alerts.heartbeat_error = None,
+            }
+        }
+        if alerts != round.stored
+            && let Err(error) = backend.write(Write::RecordAlerts { alerts: alerts.clone() }).await
+        {
+            tracing::warn!(%error, "failed to store which alerts were sent; retrying");
+            self.unsaved = Some(alerts);
+        }
+    }
+}
+
+impl QuorumAlert {
+    async fn run(&mut self, round: &Round, backend: &NodeBackend) {
+        // The node that has reported the loss also reports its end, even if an earlier voter has returned meanwhile.
+        let is_lost = round.reports_lost_quorum.is_some_and(|is_first| is_first || !self.alerts.firing.is_empty());
+        let problems = if is_lost { problems::of_quorum(backend).await } else { Vec::new() };
+        if let Some(message) = self.alerter.observe(problems, &mut self.alerts, round.delay, clock::now().time).message
+        {
+            round.deliver(message, &mut self.alerter, &mut self.alerts).await;
+        }
+    }
+}

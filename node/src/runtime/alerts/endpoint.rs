@@ -1,0 +1,71 @@
+//! Calls a URL that is kept in a secret. No error quotes the URL.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::header::CONTENT_TYPE;
+use hyper::{Request, Uri};
+use shoal_control::alerts::payload;
+use shoal_images::http::HttpClient;
+use shoal_protocol::value::ClusterObject;
+use shoal_protocol::write::WriteError;
+
+use crate::runtime::member::Member;
+
+/// Timeout of one call, from the name lookup to the end of the response.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A webhook, or the receiver of heartbeats.
+pub(super) struct Endpoint {
+    /// Name of the secret.
+    pub(super) secret: String,
+    url: Result<Uri, String>,
+}
+
+impl Endpoint {
+    pub(super) fn read(member: &Member, secret: String) -> Self {
+        let url = member.secret_by_name(&secret).and_then(|content| parse_url(&secret, &content));
+        Self { secret, url }
+    }
+
+    pub(super) async fn post(&self, text: &str) -> Result<(), String> {
+        let url = self.url.clone()?;
+        let (content_type, body) = payload::encode(url.path(), text);
+        call(Request::post(url).header(CONTENT_TYPE, content_type).body(body.into())).await
+    }
+
+    pub(super) async fn get(&self) -> Result<(), String> {
+        call(Request::get(self.url.clone()?).body(Bytes::new())).await
+    }
+}
+
+impl Member {
+    /// Refuses settings whose secrets hold no URL. That they exist is checked with the write.
+    pub(in crate::runtime) fn check_alert_urls(&self, cluster: &ClusterObject) -> Result<(), WriteError> {
+        let settings = cluster.shown();
+        for secret in settings.alert_webhook.iter().chain(&settings.alert_heartbeat) {
+            if let Ok(content) = self.secret_by_name(secret) {
+                parse_url(secret, &content).map_err(WriteError::Invalid)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn parse_url(secret: &str, content: &[u8]) -> Result<Uri, String> {
+    let url = Uri::try_from(content.trim_ascii()).ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
+    url.ok_or_else(|| format!("secret {secret} has to hold one URL that begins with https:// or http://"))
+}
+
+async fn call(request: hyper::http::Result<Request<Bytes>>) -> Result<(), String> {
+    let send = async {
+        // The authorities are read for each call, so that a new one takes effect without a restart.
+        let client = tokio::task::spawn_blocking(|| HttpClient::new(None)).await??;
+        anyhow::Ok(client.send(request?, CALL_TIMEOUT).await?.status())
+    };
+    match send.await {
+        Ok(status) if status.is_success() => Ok(()),
+        Ok(status) => Err(format!("it answered with status {status}")),
+        Err(error) => Err(error.to_string()),
+    }
+}

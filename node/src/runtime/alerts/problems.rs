@@ -1,0 +1,87 @@
+//! Gathers the problems that `shoal status` shows, on this node and on the others.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use futures::future::join_all;
+use hyper::Request;
+use hyper::header::HOST;
+use shoal_api::snapshot::status::QUORUM;
+use shoal_api::snapshot::{NodeState, UnderReplicatedService};
+use shoal_api::{ProxyBackend, SnapshotBackend, SnapshotQuery, SystemBackend};
+use shoal_control::alerts::{LocalProblems, crash_loops, naming_node};
+use shoal_control::core::Control;
+use shoal_control::findings::{LOCAL, Problem};
+use shoal_protocol::value::Alerts;
+use shoal_protocol::{NodeId, Now};
+
+use crate::runtime::backend::NodeBackend;
+use crate::runtime::command::LoopHandle;
+
+/// Limits on the answer of another node. One that exceeds them is asked again in its next turn.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const ANSWER_BYTES_MAX: usize = 256 * 1024;
+
+/// Time for which the states of two nodes have to differ to be a problem. They do for a moment after each change.
+const DIVERGENCE_MIN: Duration = Duration::from_secs(30);
+
+/// Returns all problems; `None` if this node has left its cluster or lost the quorum.
+pub(super) async fn of_cluster(
+    event_loop: &LoopHandle,
+    backend: &NodeBackend,
+    local: &mut LocalProblems,
+    alerts: &Alerts,
+) -> Option<Vec<Problem>> {
+    let status = backend.status().await.ok().filter(|status| status.quorum)?;
+    let hostnames: BTreeMap<NodeId, &str> = status.nodes.iter().map(|node| (node.id, node.hostname.as_str())).collect();
+    let hostname = hostnames.get(&status.node)?;
+    let shared = status.problems.iter().filter(|problem| !problem.key.starts_with(LOCAL));
+    let mut problems: Vec<Problem> = shared.map(|problem| naming_node(problem, hostname)).collect();
+    let query = SnapshotQuery { under_replicated_at: Some(backend.now()), ..SnapshotQuery::default() };
+    problems.extend(backend.snapshot(query).await.ok()?.under_replicated.iter().map(of_service));
+    problems.extend(event_loop.read_control(|control, now| Some(of_history(control?, now))).await.ok()??);
+
+    let others = status.nodes.iter().filter(|node| node.state == NodeState::Ready && node.id != status.node);
+    let asked = local.next_round(&others.map(|node| node.id).collect());
+    let queries: Vec<_> = asked.into_iter().map(|node| of_node(backend, node)).collect();
+    for (node, answer) in join_all(queries).await.into_iter().flatten() {
+        local.record(node, hostnames.get(&node)?, &answer);
+    }
+    local.record(status.node, hostname, &status.problems);
+    problems.extend(local.all(alerts, |node| hostnames.contains_key(&node)));
+    Some(problems)
+}
+
+/// Returns the problem of a lost quorum. It names this node, which may be the one that is cut off.
+pub(super) async fn of_quorum(backend: &NodeBackend) -> Vec<Problem> {
+    let problems = backend.status().await.map(|status| status.problems).unwrap_or_default();
+    let hostname = backend.node_status().hostname;
+    let lost = problems.into_iter().filter(|problem| problem.key == QUORUM);
+    lost.map(|Problem { key, message }| Problem { key, message: format!("on {hostname}: {message}") }).collect()
+}
+
+fn of_service(UnderReplicatedService { id, name, running, desired, reason }: &UnderReplicatedService) -> Problem {
+    Problem {
+        key: format!("service/{id}"),
+        message: format!("service {name} runs {running} of {desired} tasks: {reason}"),
+    }
+}
+
+/// Returns the problems that a single look at the cluster may miss.
+fn of_history(control: &Control, now: Now) -> Vec<Problem> {
+    let diverged = (control.diverged_for(now.time) >= DIVERGENCE_MIN).then(|| Problem {
+        key: "replication".to_owned(),
+        message: "the nodes are not in sync; 'shoal status' shows whose digest differs".to_owned(),
+    });
+    crash_loops(control.store(), now.wall).chain(diverged).collect()
+}
+
+async fn of_node(backend: &NodeBackend, node: NodeId) -> Option<(NodeId, Vec<Problem>)> {
+    let query = async {
+        let request = Request::get("/shoal/problems").header(HOST, "node").body(Body::empty()).ok()?;
+        let response = backend.forward(node, request).await.ok()?;
+        serde_json::from_slice(&to_bytes(response.into_body(), ANSWER_BYTES_MAX).await.ok()?).ok()
+    };
+    Some((node, tokio::time::timeout(ANSWER_TIMEOUT, query).await.ok()??))
+}

@@ -7,6 +7,7 @@ pub(crate) mod networks;
 pub(crate) mod optional;
 pub(crate) mod placement;
 pub(crate) mod ports;
+mod schedule;
 pub(crate) mod secrets;
 pub(crate) mod security;
 pub(crate) mod service;

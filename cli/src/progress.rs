@@ -155,6 +155,7 @@ async fn converge(
         let (service, tasks) = read(client, changed).await?;
         drop(permit);
         let verdict = match service.spec.mode.is_job() {
+            true if service.schedule().is_some() => Verdict::Done, // a change starts no run
             true => show_job(&service, &tasks, display),
             false => convergence.observe(changed, &service, &tasks, display),
         };

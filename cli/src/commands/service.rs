@@ -6,17 +6,20 @@ pub(super) mod logs;
 pub(crate) mod ls;
 mod mv;
 mod ps;
+mod rebalance;
 mod rm;
+mod run;
 mod scale;
 pub(super) mod update;
 
 use clap::Subcommand;
 
-use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::Level;
 use shoal_protocol::spec::volume_sharing::{PER_REPLICA, SHARED, VOLUMES};
+use shoal_protocol::spec::{ServiceSpec, schedule};
 
 use crate::client::Client;
-use crate::commands::volume;
+use crate::commands::{upgrade, volume};
 use crate::error::CliError;
 
 /// The subcommands of `shoal service`.
@@ -39,6 +42,10 @@ pub(crate) enum ServiceCommand {
     Scale(scale::ScaleArgs),
     /// Move the tasks of a service and their volumes to a node
     Move(mv::MoveArgs),
+    /// Spread the tasks of services evenly over the nodes again
+    Rebalance(rebalance::RebalanceArgs),
+    /// Run a scheduled job now
+    Run(run::RunArgs),
     /// Remove one or more services
     #[command(visible_alias = "remove")]
     Rm(rm::RmArgs),
@@ -58,6 +65,8 @@ impl ServiceCommand {
             Self::Rollback(args) => update::run_rollback(client, args).await,
             Self::Scale(args) => scale::run(client, args).await,
             Self::Move(args) => mv::run(client, args).await,
+            Self::Rebalance(args) => rebalance::run(client, args).await,
+            Self::Run(args) => run::run(client, args).await,
             Self::Rm(args) => rm::run(client, args).await,
             Self::Logs(args) => logs::run(client, args).await,
         }
@@ -73,6 +82,14 @@ struct WaitArgs {
     /// Suppress progress output
     #[arg(short, long)]
     quiet: bool,
+}
+
+/// Refuses a new schedule in an older cluster, which would run the job at once and never again.
+async fn check_schedule(client: &Client, spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), CliError> {
+    if schedule::is_changed(spec, before) {
+        upgrade::require_level(client, Level::SCHEDULES, "a schedule").await?;
+    }
+    Ok(())
 }
 
 pub(crate) fn warn(warnings: &[String]) {

@@ -1,10 +1,11 @@
 //! `shoal swarm update`, and the settings that it shares with `init`.
 
+use shoal_protocol::Level;
 use shoal_protocol::docker_api::Swarm;
 use shoal_protocol::spec::cluster::ClusterSpec;
 use shoal_protocol::spec::node_loss::{RESCHEDULE, WAIT};
 
-use super::unlock_key;
+use super::{unlock_key, upgrade};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::flags::optional::set;
@@ -45,6 +46,15 @@ impl SettingsArgs {
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true)]
 pub(crate) struct UpdateArgs {
+    /// Time for which a problem has to last, or to be over, until it is reported (ns|us|ms|s|m|h) (default 1m)
+    #[arg(long, value_name = "DURATION")]
+    alert_delay: Option<Nanos>,
+    /// Secret with a URL that is requested every minute while there is no problem ("" for none)
+    #[arg(long, value_name = "SECRET")]
+    alert_heartbeat: Option<String>,
+    /// Secret with the URL of a webhook (ntfy, Slack, Discord) that is told of problems ("" for none)
+    #[arg(long, value_name = "SECRET")]
+    alert_webhook: Option<String>,
     /// Change manager autolocking setting (true|false)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true",
         value_parser = clap::builder::BoolishValueParser::new())]
@@ -57,6 +67,13 @@ pub(crate) struct UpdateArgs {
 pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliError> {
     let mut swarm: Swarm = client.get("/swarm").await?;
     args.settings.apply(&mut swarm.spec);
+    if args.alert_delay.is_some() || args.alert_heartbeat.is_some() || args.alert_webhook.is_some() {
+        upgrade::require_level(client, Level::ALERTS, "sending alerts").await?;
+    }
+    // The API takes 0 for "as before", and refuses 1 ns with the range.
+    swarm.spec.alert_delay = args.alert_delay.map_or(0, |delay| delay.0.max(1));
+    swarm.spec.alert_heartbeat = args.alert_heartbeat;
+    swarm.spec.alert_webhook = args.alert_webhook;
     let lock = &mut swarm.spec.encryption_config.auto_lock_managers;
     let was_locked = *lock == Some(true);
     *lock = args.autolock.or(*lock);

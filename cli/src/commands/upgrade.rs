@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use serde_json::{Value, json};
+use shoal_protocol::Level;
 use shoal_protocol::docker_api::{NodeVersion, Upgrade};
 use shoal_protocol::natural_sort::sort_by_name;
 
@@ -30,6 +31,20 @@ pub(crate) struct UpgradeArgs {
 enum UpgradeCommand {
     /// Turn on what the new version adds, once all nodes run it; they cannot go back then
     Finish,
+}
+
+/// Fails if the cluster is below the level of a setting. An older daemon would accept the setting and ignore it.
+pub(super) async fn require_level(client: &Client, needed: Level, setting: &str) -> Result<(), CliError> {
+    let level = match client.get::<Upgrade>("/shoal/upgrade").await {
+        Err(CliError::Daemon { status: 404 | 501, .. }) => None,
+        upgrade => Level::from_version(&upgrade?.level),
+    };
+    if level.is_none_or(|level| level < needed) {
+        return Err(CliError::Failed(format!(
+            "{setting} needs shoal {needed} on all nodes: upgrade them, then run 'shoal upgrade finish'"
+        )));
+    }
+    Ok(())
 }
 
 /// Prints the versions of the nodes, or finishes the upgrade.

@@ -21,6 +21,7 @@ use super::container::SettingArgs;
 use super::health::HealthArgs;
 use super::optional::set;
 use super::ports::Publish;
+use super::schedule::ScheduleArgs;
 use crate::error::CliError;
 
 /// Upper bound on the size of an `--env-file` in bytes.
@@ -136,6 +137,8 @@ pub(crate) struct SpecArgs {
     #[command(flatten)]
     health: HealthArgs,
     #[command(flatten)]
+    schedule: ScheduleArgs,
+    #[command(flatten)]
     settings: SettingArgs,
 }
 
@@ -186,6 +189,7 @@ impl SpecArgs {
     pub(crate) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
         self.apply_mode(spec)?;
         set(&mut spec.endpoint_spec.mode, self.endpoint_mode);
+        self.schedule.apply(&mut spec.labels);
         self.apply_resources(spec);
         self.apply_restart(spec)?;
         self.apply_node_loss(&mut spec.labels);

@@ -10,7 +10,7 @@ use shoal_protocol::spec::{
 };
 
 use crate::client::Client;
-use crate::commands::service::{WaitArgs, warn, warn_of_split_volumes};
+use crate::commands::service::{WaitArgs, check_schedule, warn, warn_of_split_volumes};
 use crate::error::CliError;
 use crate::flags::container::NewSettingArgs;
 use crate::flags::mounts::{self, MountFlag};
@@ -95,6 +95,7 @@ pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliErro
     let configs = secrets::resolve(client, Kind::Config, &args.config).await?;
     let attachments = networks::resolve(client, &args.network).await?;
     let mut spec = build(args)?;
+    check_schedule(client, &spec, None).await?;
     let template = &mut spec.task_template;
     networks::change(&mut template.networks, &[], attachments)?;
     secrets::change_secrets(&mut template.container_spec, &[], secrets);

@@ -1,7 +1,7 @@
 //! The command `shoal service ls`, and the list of `shoal stack services`.
 
 use serde::Serialize;
-use shoal_protocol::docker_api::Service;
+use shoal_protocol::docker_api::{ScheduleStatus, Service};
 use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::spec::{ModeKind, PublishMode};
 
@@ -11,6 +11,7 @@ use crate::error::CliError;
 use crate::filter::{Filter, query};
 use crate::flags::ports;
 use crate::output::{ListArgs, Listing, print, short_id};
+use crate::time;
 
 /// Flags of `service ls`.
 #[derive(Debug, clap::Args)]
@@ -30,7 +31,21 @@ struct Row {
     name: String,
     ports: String,
     replicas: String,
+    #[serde(flatten)]
+    runs: Option<RunColumns>,
 }
+
+/// The columns of a scheduled job.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct RunColumns {
+    last_run: String,
+    next_run: String,
+}
+
+/// The table of a listing that has a scheduled job. Other listings have Docker's columns alone.
+const TABLE_WITH_RUNS: &str =
+    r"{{.ID}}\t{{.Name}}\t{{.Mode}}\t{{.Replicas}}\t{{.Image}}\t{{.Ports}}\t{{.LastRun}}\t{{.NextRun}}";
 
 const LISTING: Listing = Listing {
     table: r"{{.ID}}\t{{.Name}}\t{{.Mode}}\t{{.Replicas}}\t{{.Image}}\t{{.Ports}}",
@@ -41,6 +56,8 @@ const LISTING: Listing = Listing {
         ("Replicas", "REPLICAS"),
         ("Image", "IMAGE"),
         ("Ports", "PORTS"),
+        ("LastRun", "LAST RUN"),
+        ("NextRun", "NEXT RUN"),
     ],
 };
 
@@ -67,6 +84,9 @@ fn render(mut services: Vec<Service>, args: &ListArgs) -> Result<String, CliErro
     if args.is_quiet() {
         return Ok(services.iter().map(|service| id_of(service) + "\n").collect());
     }
+    let has_schedules = services.iter().any(|service| service.schedule().is_some());
+    let shows_runs = has_schedules || [".LastRun", ".NextRun"].iter().any(|field| args.format.contains(field));
+    let now = time::now_nanos();
     let rows: Vec<Row> = services
         .iter()
         .map(|service| Row {
@@ -76,9 +96,30 @@ fn render(mut services: Vec<Service>, args: &ListArgs) -> Result<String, CliErro
             name: service.spec.name.clone(),
             ports: ports::show(&service.endpoint.ports, PublishMode::Ingress, &service.spec.labels),
             replicas: replicas(service),
+            runs: shows_runs.then(|| service.schedule().map(|runs| run_columns(runs, now)).unwrap_or_default()),
         })
         .collect();
-    LISTING.render(&rows, &args.format)
+    let table = if has_schedules { TABLE_WITH_RUNS } else { LISTING.table };
+    Listing { table, ..LISTING }.render(&rows, &args.format)
+}
+
+fn run_columns(runs: &ScheduleStatus, now: i128) -> RunColumns {
+    let ago = |moment: &str| if moment.is_empty() { "never".to_owned() } else { time::ago(moment, now) };
+    let last_run = if runs.running {
+        format!("Started {}", ago(&runs.last_run))
+    } else if runs.failing {
+        format!("Failed {} (last success: {})", ago(&runs.last_failure), ago(&runs.last_success))
+    } else if runs.last_success.is_empty() {
+        "Never".to_owned()
+    } else {
+        format!("Complete {}", ago(&runs.last_success))
+    };
+    let next_run = match time::parse_rfc3339(&runs.next_run) {
+        None => "Suspended".to_owned(),
+        Some(next) if next < now => format!("Due {}", ago(&runs.next_run)),
+        Some(next) => format!("In {}", time::human_duration(next - now).to_lowercase()),
+    };
+    RunColumns { last_run, next_run }
 }
 
 fn replicas(service: &Service) -> String {

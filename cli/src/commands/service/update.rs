@@ -6,7 +6,7 @@ use shoal_protocol::spec::{PortConfig, ServiceSpec};
 use shoal_protocol::words::{self, Dialect};
 
 use crate::client::{Client, escape};
-use crate::commands::service::{WaitArgs, warn, warn_of_split_volumes};
+use crate::commands::service::{WaitArgs, check_schedule, warn, warn_of_split_volumes};
 use crate::error::CliError;
 use crate::flags::container::ChangedSettingArgs;
 use crate::flags::mounts::{self, MountFlag};
@@ -133,6 +133,7 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
         networks::change(&mut template.networks, &gone, networks::resolve(client, &args.network_add).await?)?;
     }
     change(&mut spec, &args)?;
+    check_schedule(client, &spec, Some(&service.spec)).await?;
     let has_others = spec != service.spec || args.spec != SpecArgs::default() || args.registry.with_registry_auth;
     if args.rollback && has_others {
         return Err(CliError::Misused("other flags may not be combined with --rollback".to_owned()));

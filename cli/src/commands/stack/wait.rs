@@ -84,6 +84,9 @@ fn verb(condition: Condition) -> &'static str {
 
 /// Judges a service by the tasks of its present version. A task only counts as running once its health check succeeds.
 fn verdict(condition: Condition, service: &Service, tasks: &[Task]) -> Verdict {
+    if service.schedule().is_some() {
+        return Verdict::Done; // a deployment starts no run
+    }
     if condition == Condition::Completed && service.spec.mode.is_job() {
         return progress::job_verdict(service, tasks);
     }

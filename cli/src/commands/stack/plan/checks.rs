@@ -8,8 +8,9 @@ use shoal_protocol::docker_api::{FileBody, Node};
 use shoal_protocol::object::FileSpec;
 use shoal_protocol::object::network::Ipam;
 use shoal_protocol::spec::mount::MountKind;
+use shoal_protocol::spec::schedule::{self, Schedule};
 use shoal_protocol::spec::{Mount, NodeNetwork, PublishMode, PublishedPort, ServiceSpec, SpecError};
-use shoal_protocol::spec::{templates, volume_sharing};
+use shoal_protocol::spec::{rebalance, templates, volume_sharing};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{Kind, Level};
 
@@ -130,7 +131,16 @@ fn check_service(spec: &ServiceSpec, stack: &str, cluster: &Cluster) -> Result<(
     let is_shared = volume_sharing::label_value(&spec.labels) == Some(volume_sharing::SHARED);
     let shared = is_shared.then_some(("a volume that replicas share", Level::DATA_RULES));
     let extended = spec.task_template.container_spec.extended_setting().map(|name| (name, Level::EXTENDED_SETTINGS));
-    for (setting, needed) in shared.into_iter().chain(extended) {
+    let mut settings: Vec<_> = shared.into_iter().chain(extended).collect();
+    if schedule::is_changed(spec, cluster.spec(&spec.name)) {
+        Schedule::of(spec).map_err(|error| error.to_string())?;
+        settings.push(("a schedule", Level::SCHEDULES));
+    }
+    if rebalance::is_changed(spec, cluster.spec(&spec.name)) {
+        rebalance::validate(spec).map_err(|error| error.to_string())?;
+        settings.push(("rebalancing", Level::REBALANCING));
+    }
+    for (setting, needed) in settings {
         if cluster.level.is_some_and(|level| level < needed) {
             return Err(format!(
                 "{setting} needs shoal {needed} on all nodes: upgrade them, then run 'shoal upgrade finish'"

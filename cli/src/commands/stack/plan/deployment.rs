@@ -7,6 +7,7 @@ use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::Service;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
+use shoal_protocol::spec::schedule::{self, Schedule};
 use shoal_protocol::value::UpdateState;
 
 use super::{Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, versions};
@@ -32,6 +33,9 @@ pub(crate) fn plan(stack: Stack, binds: Translation, prunes: bool, cluster: &Clu
         versions::resolve(&mut service.spec, &chosen, cluster);
         let running = cluster.services.get(&service.spec.name);
         let old = running.map(|running| &running.spec);
+        if schedule::is_changed(&service.spec, old) {
+            Schedule::of(&service.spec).map_err(|error| format!("service {}: {error}", service.spec.name))?;
+        }
         plan.warnings.extend(old.and_then(|old| node_loss_warning(&service.spec, old)));
         plan.warnings.extend(split_volume_warnings(&service.spec, old));
         plan.warnings.extend(constraint_warning(&service.spec, cluster));
@@ -40,7 +44,7 @@ pub(crate) fn plan(stack: Stack, binds: Translation, prunes: bool, cluster: &Clu
             changed.push(Previous {
                 name: step.spec.name.clone(),
                 spec: running.map(|running| last_good_spec(running).clone()),
-                runs_once: step.is_one_shot || step.spec.mode.is_job(),
+                runs_once: step.is_one_shot || step.spec.mode.is_job() && running.and_then(Service::schedule).is_none(),
             });
         }
         if let Some(running) = running {
@@ -54,7 +58,8 @@ pub(crate) fn plan(stack: Stack, binds: Translation, prunes: bool, cluster: &Clu
     for service in cluster.services_of(&stack.name).filter(|service| prunes && !kept.contains(&service.spec.name)) {
         let name = service.spec.name.clone();
         plan.pruned.push(Removal { kind: "service", name: name.clone(), id: service.id.clone() });
-        let runs_once = service.spec.mode.is_job() || final_states(service, cluster).contains(&TaskState::Complete);
+        let ends = service.spec.mode.is_job() || final_states(service, cluster).contains(&TaskState::Complete);
+        let runs_once = ends && service.schedule().is_none();
         changed.push(Previous { name, spec: Some(last_good_spec(service).clone()), runs_once });
     }
     checks::remove_replaced_first(&mut plan, cluster);
@@ -118,7 +123,7 @@ fn service_step(mut service: StackService, running: Option<&Service>, cluster: &
 /// Runs a job again, and retries a service that the cluster has given up on: the cause may have been outside of it.
 fn plan_rerun(step: &mut ServiceStep, running: &Service, cluster: &Cluster) {
     if step.spec.mode.is_job() {
-        if step.action == Action::Keep {
+        if step.action == Action::Keep && running.schedule().is_none() {
             step.action = Action::Update;
             step.changes.push("the job runs again, as with each deployment".to_owned());
         }

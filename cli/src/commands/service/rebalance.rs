@@ -1,0 +1,104 @@
+//! The command `shoal service rebalance`.
+
+use shoal_protocol::docker_api::{PlannedMove, RebalanceStatus, Service};
+use shoal_protocol::natural_sort::sort_by_name;
+use shoal_protocol::spec::ModeKind;
+
+use super::{WaitArgs, warn};
+use crate::client::{Client, escape};
+use crate::error::CliError;
+use crate::output::print;
+use crate::progress::POLL_INTERVAL;
+use crate::table::printable;
+
+/// Flags of `service rebalance`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_long_help = "A task moves if a node that may take it has at least two tasks of the service fewer. One task is replaced at \
+                        a time, in the service's update order; the first failure ends the command. Tasks with data never move.\n\n\
+                        With the label shoal.rebalance=auto, a service does this by itself once a node has been well for five minutes."
+)]
+pub(crate) struct RebalanceArgs {
+    /// Show which tasks would move, and move none
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+    /// Service names or IDs [default: all with several replicas]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+}
+
+/// Spreads the tasks of services again, one service after the other.
+pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> Result<(), CliError> {
+    let names = if args.services.is_empty() { with_several_replicas(client).await? } else { args.services.clone() };
+    if names.is_empty() {
+        eprintln!("no service has several replicas");
+    }
+    for name in &names {
+        let path = format!("/shoal/services/{}/rebalance", escape(name));
+        let status: RebalanceStatus = client.get(&path).await?;
+        if !status.refusal.is_empty() {
+            let text = format!("{name} is not rebalanced: {}", status.refusal);
+            if !args.services.is_empty() {
+                return Err(CliError::Failed(text));
+            }
+            warn(&[text]);
+        } else if !args.dry_run {
+            follow(client, &path, name, client.post(&path, &()).await?, args.wait).await?;
+        } else if status.active {
+            print(&format!("{name} is being rebalanced\n"))?;
+        } else if status.moves.is_empty() {
+            print(&summary(name, 0))?;
+        } else {
+            status.moves.iter().try_for_each(|planned| print(&format!("{}\n", describe(planned, "would move"))))?;
+        }
+    }
+    Ok(())
+}
+
+async fn with_several_replicas(client: &Client) -> Result<Vec<String>, CliError> {
+    let mut services: Vec<Service> = client.get("/services").await?;
+    services.retain(|service| matches!(service.spec.mode.kind(), ModeKind::Replicated { replicas: 2.. }));
+    sort_by_name(&mut services, |service| &service.spec.name);
+    Ok(services.into_iter().map(|service| service.spec.name).collect())
+}
+
+/// Shows the moves of a rebalancing until it has ended. It goes on if this command is interrupted.
+async fn follow(
+    client: &Client,
+    path: &str,
+    name: &str,
+    mut status: RebalanceStatus,
+    wait: WaitArgs,
+) -> Result<(), CliError> {
+    if wait.detach {
+        return print(&format!("{name}\n"));
+    }
+    let mut shown = None;
+    while status.active {
+        if let Some(current) = status.moves.pop().filter(|current| !wait.quiet && shown.as_ref() != Some(current)) {
+            eprintln!("{}", describe(&current, "moves"));
+            shown = Some(current);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        status = client.get(path).await?;
+    }
+    match status.moved {
+        Some(moved) if status.error.is_empty() => print(&summary(name, moved)),
+        Some(_) => Err(CliError::Failed(format!("the rebalancing of {name} has stopped: {}", status.error))),
+        None => Err(CliError::Failed(format!("the rebalancing of {name} has stopped, as the service was changed"))),
+    }
+}
+
+fn describe(PlannedMove { task, from, to }: &PlannedMove, verb: &str) -> String {
+    printable(&format!("{task} {verb} from {from} to {to}"))
+}
+
+fn summary(name: &str, moved: u64) -> String {
+    match moved {
+        0 => format!("{name}: nothing to move\n"),
+        1 => format!("{name}: 1 task moved\n"),
+        _ => format!("{name}: {moved} tasks moved\n"),
+    }
+}

@@ -1,0 +1,47 @@
+# Nightly backups with restic: the cluster's own state, and the standby copies of volumes. See ../backups.md.
+name: backup
+
+x-job: &job
+  build: image
+  entrypoint: [sh, /backup.sh]
+  configs: [{source: script, target: /backup.sh}]
+  secrets: [restic.env]
+
+services:
+  cluster:
+    <<: *job
+    command: cluster
+    volumes:
+      - /var/run/docker.sock:/var/run/docker.sock
+    deploy:
+      mode: replicated-job
+      labels: {shoal.schedule: "15 2 * * *", shoal.schedule.zone: "${BACKUP_ZONE:-UTC}"}
+      placement: {constraints: [node.role == manager]}
+      restart_policy: {condition: on-failure, max_attempts: 2, delay: 30s}
+
+  # One such job for each service with data. It mounts all volumes of that service.
+  db:
+    <<: *job
+    command: volumes db
+    volumes:
+      - db:/volumes/db:ro
+    deploy:
+      mode: replicated-job
+      labels: {shoal.schedule: "30 2 * * *", shoal.schedule.zone: "${BACKUP_ZONE:-UTC}"}
+      restart_policy: {condition: on-failure, max_attempts: 2, delay: 30s}
+
+  prune:
+    <<: *job
+    command: prune
+    deploy:
+      mode: replicated-job
+      labels: {shoal.schedule: "0 15 * * SUN", shoal.schedule.zone: "${BACKUP_ZONE:-UTC}"}
+
+volumes:
+  db: {external: true, name: db@standby}
+
+configs:
+  script: {file: backup.sh}
+
+secrets:
+  restic.env: {file: restic.env}

@@ -160,6 +160,30 @@ run_databases() {
   run_cluster
 }
 
+part schedules 5 'real clusters: schedules, rebalancing and alerts' \
+  node/control/src/{alerts,findings,rebalance,schedule} node/src/runtime/alerts protocol/src/spec/schedule
+claims_modules alerts rebalance schedules
+run_schedules() {
+  run_cluster
+}
+
+part backups 5 "the manual's backups with restic to S3 and SFTP, and the way back" docs/backup tests/stacks/backup
+claims_modules backups
+run_backups() {
+  local venv=target/backup-venv
+  need restic restic
+  if ! cmp -s tests/stacks/backup/requirements.txt "$venv/requirements.txt"; then
+    need_venv
+    loudly "installing an S3 and an SFTP server from PyPI into $venv"
+    python3 -m venv --clear "$venv"
+    "$venv/bin/pip" install --quiet --disable-pip-version-check -r tests/stacks/backup/requirements.txt
+    cp tests/stacks/backup/requirements.txt "$venv/"
+  fi
+  build_image "${DATABASES[@]}"
+  build_image restic restic openssh-client curl jq
+  run_cluster
+}
+
 part images 15 'real clusters: registries, shared layers, pruning, and starts that fail' \
   node/images cli/src/commands/stack/build
 claims_modules build images start_failures registry image_transfer

@@ -17,7 +17,9 @@ use shoal_sim::{outage, upgrades};
 
 mod clocks;
 mod managers;
+mod rebalance;
 mod recovery;
+mod schedules;
 mod stars;
 mod storms;
 mod updates;

@@ -63,6 +63,15 @@ impl Level {
     /// From this level on, the kernel carries the packets of overlay networks ([`crate::overlay_path`]).
     pub const KERNEL_PATHS: Level = Level(4);
 
+    /// From this level on, a job can have a schedule ([`crate::value::Runs`]).
+    pub const SCHEDULES: Level = Level(4);
+
+    /// From this level on, a service's tasks can be spread again ([`crate::value::Rebalance`]).
+    pub const REBALANCING: Level = Level(4);
+
+    /// From this level on, a cluster can report its problems to a webhook ([`crate::value::Alerts`]).
+    pub const ALERTS: Level = Level(4);
+
     /// From this level on, a service is pinned to the image that its tag resolved to
     /// ([`crate::spec::ContainerSpec::resolved_images`]).
     pub const RESOLVED_IMAGES: Level = Level(4);

@@ -8,8 +8,9 @@ use crate::object::network::NetworkSpec;
 use crate::object::{FileSpec, Kind, Sealed};
 use crate::spec::{Availability, NodeSpec, ServiceSpec, SpecError};
 use crate::tls::TlsChange;
+use crate::time::WallTime;
 use crate::token::Role;
-use crate::value::ClusterObject;
+use crate::value::{Alerts, ClusterObject, Rebalance};
 use crate::volume::VolumeChange;
 
 pub(crate) mod outcome;
@@ -153,6 +154,34 @@ pub enum Write {
         /// The changes, each with the record that it replaces.
         changes: Vec<VolumeChange>,
     },
+    /// Starts or ends a run of a scheduled job, if that is due. Needs [`Level::SCHEDULES`].
+    AdvanceSchedule {
+        /// Identifier of the job.
+        id: ServiceId,
+        /// The time on which the voters agree; `None` if they do not.
+        now: Option<WallTime>,
+    },
+    /// Starts a run of a scheduled job now. Needs [`Level::SCHEDULES`].
+    RunJob {
+        /// Identifier of the job.
+        id: ServiceId,
+    },
+    /// Begins the rebalancing of a service, or stores its next step. Needs [`Level::REBALANCING`].
+    Rebalance {
+        /// Identifier of the service.
+        id: ServiceId,
+        /// Index of the service that the caller read.
+        version: u64,
+        /// The step that the caller read.
+        before: Option<Rebalance>,
+        /// The next step.
+        after: Rebalance,
+    },
+    /// Stores what the webhook has been told. Needs [`Level::ALERTS`].
+    RecordAlerts {
+        /// The whole new record.
+        alerts: Alerts,
+    },
 }
 
 /// The change of a service's registry credentials in an update. Source: Docker Engine API v1.50, `registryAuthFrom`.
@@ -189,8 +218,12 @@ impl Write {
             | Self::AdmitNode { .. }
             | Self::DrainForShutdown { .. }
             | Self::RemoveNode { .. }
+            | Self::RecordAlerts { .. }
             | Self::ResealSecret { .. }
             | Self::UpdateTls { .. }
+            | Self::AdvanceSchedule { .. }
+            | Self::RunJob { .. }
+            | Self::Rebalance { .. }
             | Self::RemoveObject { .. }
             | Self::UpdateVolumes { .. }
             | Self::RaiseLevel { .. } => Ok(()),
@@ -213,6 +246,7 @@ impl Write {
             | Self::UpdateNode { spec, .. }
             | Self::UpdateObject { spec, .. } => spec.len(),
             Self::CreateObject { spec, data, .. } => spec.len() + data.len(),
+            Self::RecordAlerts { alerts } => alerts.bytes(),
             Self::ResealSecret { data, .. } => data.len(),
             Self::UpdateTls { changes } => crate::codec::encode(changes).map_or(0, |bytes| bytes.len()),
             Self::UpdateCluster { cluster } => {
@@ -226,6 +260,9 @@ impl Write {
             | Self::AdmitNode { .. }
             | Self::DrainForShutdown { .. }
             | Self::RemoveNode { .. }
+            | Self::AdvanceSchedule { .. }
+            | Self::RunJob { .. }
+            | Self::Rebalance { .. }
             | Self::RemoveObject { .. }
             | Self::UpdateVolumes { .. }
             | Self::RaiseLevel { .. } => 0,

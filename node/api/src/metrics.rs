@@ -19,13 +19,15 @@ use shoal_protocol::TaskState;
 use shoal_protocol::http::RouteStatus;
 
 use self::docker_compat::DockerMetrics;
+use self::services::ServiceMetrics;
 use self::tasks::TaskMetrics;
-use crate::snapshot::{NodeState, SnapshotQuery, StatusReport};
+use crate::snapshot::{NodeState, ServiceHealth, SnapshotQuery, StatusReport};
 use crate::system::info;
 use crate::{Api, ApiError};
 
 mod docker_compat;
 mod standby;
+mod services;
 mod tasks;
 
 /// Timeout for the container counts from the engine or the disk. After it, a scrape gets the previous values.
@@ -55,6 +57,7 @@ pub struct Metrics {
     quarantined: Count,
     quorum: Count,
     expiry: Family<[(&'static str, String); 1], Count>,
+    services: ServiceMetrics,
     usage: TaskMetrics,
     standby: standby::StandbyMetrics,
     docker_compat: DockerMetrics,
@@ -101,6 +104,7 @@ impl Metrics {
         let expiry = Family::default();
         let help = "Time at which the certificate of a host name expires, in seconds since 1970";
         registry.register("shoal_http_certificate_expiry_timestamp_seconds", help, expiry.clone());
+        let services = ServiceMetrics::register(&mut registry);
         let usage = TaskMetrics::default();
         registry.register_collector(Box::new(usage.clone()));
         let standby = standby::StandbyMetrics::default();
@@ -115,7 +119,7 @@ impl Metrics {
             tasks,
             leases_held,
             quarantined,
-            quorum, expiry,
+            quorum, expiry, services,
             usage,
             standby,
             docker_compat,
@@ -155,6 +159,13 @@ impl Metrics {
         }
     }
 
+    /// Replaces the metrics of all services.
+    pub fn set_services(&self, services: &[ServiceHealth]) {
+        // Another scrape must not see them half replaced.
+        let _registry = self.registry.lock();
+        self.services.set(services);
+    }
+
     fn set_status(&self, status: &StatusReport) {
         self.set_routes(&status.routes);
         for state in NodeState::ALL {
@@ -177,6 +188,7 @@ pub(super) async fn scrape(State(api): State<Api>) -> Result<impl IntoResponse, 
         api.backend.snapshot(SnapshotQuery { states: true, ..SnapshotQuery::default() }).await,
     ) {
         api.metrics.set_status(&status);
+        api.metrics.set_services(&snapshot.service_health);
         for state in TaskState::ALL {
             let count = snapshot.states.get(&state).copied().unwrap_or(0);
             api.metrics.tasks.get_or_create(&StateLabels { state: state.name() }).set(count);

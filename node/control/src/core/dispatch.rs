@@ -5,5 +5,6 @@
 mod changes;
 mod messages;
 mod queries;
+mod services;
 mod settle;
 mod standby;

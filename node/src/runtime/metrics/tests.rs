@@ -184,6 +184,8 @@ async fn one_of_each(all: &AllMetrics) {
     all.shells.links.set(vec![link]);
     crate::ingress::metrics::touch(&all.shells.ingress, PublishedPort::tcp(80));
     all.api.set_routes(&[shoal_protocol::http::RouteStatus { not_after: Some(1), ..Default::default() }]);
+    all.api
+        .set_services(&[shoal_api::snapshot::ServiceHealth { runs: Some(Default::default()), ..Default::default() }]);
     all.api.record_task(TaskUsage { memory_bytes: Some(1), ..TaskUsage::default() });
     all.api.record_standbys(vec![Default::default()]);
     all.api.count_request(&axum::http::Method::GET, axum::http::StatusCode::OK, Duration::ZERO);

@@ -36,12 +36,23 @@ need_ruff() {
   fi
 }
 
+# Debian has no package of actionlint, so it comes from conda-forge.
+need_actionlint() {
+  local prefix=$PWD/target/tools/actionlint
+  PATH=$PATH:$prefix/bin
+  if ! command -v actionlint >/dev/null; then
+    command -v micromamba >/dev/null || fail "there is no actionlint: install it, or micromamba"
+    loudly "installing actionlint from conda-forge into target/tools"
+    micromamba create --quiet --yes --no-deps --prefix "$prefix" --channel conda-forge actionlint
+  fi
+}
+
 # Runs the checks that take seconds. Those whose tool is missing are left out with a notice.
 check_style() {
   local ruff=target/tools/$RUFF/bin/ruff scripts
   stage rustfmt cargo fmt --all --check
   if command -v shellcheck >/dev/null; then
-    mapfile -t scripts < <(grep -rlE '^#!.*\b(ba)?sh$|^# shellcheck shell=' .ci scripts tests/machine)
+    mapfile -t scripts < <(grep -rlE '^#!.*\b(ba)?sh$|^# shellcheck shell=' .ci cli/src scripts tests/machine)
     stage shellcheck shellcheck "${scripts[@]}"
   else
     loudly "shell scripts were NOT checked: there is no shellcheck"

@@ -1,6 +1,7 @@
 //! A client of the daemon's HTTP/1.1 API over its Unix socket, its TCP port or ssh, with one connection per request.
 
 use std::io::{self, Write};
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -26,13 +27,20 @@ use tokio_rustls::TlsConnector;
 
 use crate::error::CliError;
 
+mod failover;
 mod ssh;
 mod target;
 mod tls;
 
+pub(crate) use ssh::Remote;
 use target::TlsFiles;
-pub(crate) use target::{Target, TargetArgs};
+pub(crate) use target::{OVERRIDING_VARIABLES, Target, TargetArgs};
 
+/// Default socket of the daemon.
+pub(crate) const SOCKET_DEFAULT: &str = "/run/shoal/shoal.sock";
+
+/// Timeout for an sshd to answer.
+const SSH_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for connecting, including a TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for learning why a connection ended.
@@ -62,7 +70,8 @@ pub(crate) struct Client {
 
 type RequestBody = BoxBody<Bytes, io::Error>;
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+/// A connection to the daemon.
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// A connection that carries the streams of a program.
@@ -76,6 +85,15 @@ impl Client {
     /// Creates a client. Does not read files or connect yet.
     pub(crate) fn new(target: Target) -> Self {
         Self { target, forwarded: OnceCell::new() }
+    }
+
+    pub(crate) fn target(&self) -> &Target {
+        &self.target
+    }
+
+    /// Returns the machine to which a request has logged in by ssh.
+    pub(crate) fn remote(&self) -> Option<&Remote> {
+        self.forwarded.get().map(ssh::ForwardedSocket::remote)
     }
 
     /// Sends a GET request and decodes the answer.
@@ -214,7 +232,18 @@ impl Client {
         body: RequestBody,
         timeout: Duration,
     ) -> Result<Response<Incoming>, CliError> {
-        let stream = self.connect().await?;
+        self.exchange(self.connect().await?, headers, method, path, body, timeout).await
+    }
+
+    async fn exchange(
+        &self,
+        stream: Box<dyn Stream>,
+        headers: &[(HeaderName, &str)],
+        method: Method,
+        path: &str,
+        body: RequestBody,
+        timeout: Duration,
+    ) -> Result<Response<Incoming>, CliError> {
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|error| self.connection_error(&error))?;
@@ -246,17 +275,27 @@ impl Client {
         if is_done { Ok(response) } else { Err(response_error(response).await) }
     }
 
-    async fn connect(&self) -> Result<Box<dyn Stream>, CliError> {
+    /// Opens a connection to the daemon.
+    pub(crate) async fn connect(&self) -> Result<Box<dyn Stream>, CliError> {
         let socket = match &self.target {
             Target::Unix(path) => path.as_path(),
             Target::Ssh(remote) => {
-                self.forwarded.get_or_try_init(|| ssh::ForwardedSocket::open("ssh".as_ref(), remote)).await?.socket()
+                let open = || ssh::ForwardedSocket::open("ssh".as_ref(), remote, SSH_CONNECT_TIMEOUT);
+                self.forwarded.get_or_try_init(open).await?.socket()
+            }
+            // Boxed, so that the future of every request does not grow by it.
+            Target::Context(name) => {
+                self.forwarded.get_or_try_init(|| Box::pin(failover::connect(name))).await?.socket()
             }
             Target::Tcp(tcp, tls) => {
                 let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.connect_tcp(tcp, tls.as_ref())).await;
                 return connected.unwrap_or_else(|_| Err(self.unreachable(io::ErrorKind::TimedOut.into())));
             }
         };
+        self.connect_unix(socket).await
+    }
+
+    async fn connect_unix(&self, socket: &Path) -> Result<Box<dyn Stream>, CliError> {
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(socket)).await;
         let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         Ok(Box::new(connected.map_err(|error| self.unreachable(error))?))
@@ -285,7 +324,9 @@ impl Client {
             Target::Tcp(_, None) if is_unread => {
                 Some("the answer is not HTTP; if the daemon uses TLS, add --tlsverify".to_owned())
             }
-            Target::Ssh(_) => Some(format!("{error}; does the daemon run there, and may this user open its socket?")),
+            Target::Ssh(_) | Target::Context(_) => {
+                Some(format!("{error}; does the daemon run there, and may this user open its socket?"))
+            }
             Target::Tcp(_, None) | Target::Unix(_) => None,
         };
         let reason = reason.unwrap_or_else(|| error.to_string());

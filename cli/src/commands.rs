@@ -4,6 +4,7 @@ mod attach;
 mod backup;
 mod ca;
 mod completion;
+mod context;
 mod cp;
 mod events;
 mod exec;
@@ -15,6 +16,7 @@ mod join_token;
 mod leave;
 mod login;
 mod logout;
+mod machine;
 mod man;
 mod network;
 pub(crate) mod node;
@@ -48,6 +50,12 @@ pub(crate) enum Command {
     /// Manage Swarm
     #[command(subcommand)]
     Swarm(SwarmCommand),
+    /// Set up and upgrade machines over ssh
+    #[command(subcommand)]
+    Machine(machine::MachineCommand),
+    /// Manage remembered clusters
+    #[command(subcommand)]
+    Context(context::ContextCommand),
     /// Manage nodes
     #[command(subcommand)]
     Node(node::NodeCommand),
@@ -181,11 +189,22 @@ impl Command {
         }
     }
 
+    /// Returns true if the command changes the membership of the node that answers, so not any manager will do.
+    pub(crate) fn needs_named_node(&self) -> bool {
+        use MembershipCommand::{Init, Join, Leave, Unlock};
+        if let Self::Membership(command) | Self::Swarm(SwarmCommand::Membership(command)) = self {
+            return matches!(command, Init(_) | Join(_) | Leave(_) | Unlock(_));
+        }
+        matches!(self, Self::Recover(_))
+    }
+
     /// Executes the command.
     pub(crate) async fn run(self, client: &Client) -> Result<(), CliError> {
         match self {
             Self::Membership(command) | Self::Swarm(SwarmCommand::Membership(command)) => command.run(client).await,
             Self::Swarm(SwarmCommand::Update(args)) => swarm_update::run(client, args).await,
+            Self::Machine(command) => command.run(client).await,
+            Self::Context(command) => command.run(),
             Self::Node(command) => command.run(client).await,
             Self::Service(command) => command.run(client).await,
             Self::Stack(command) => command.run(client).await,

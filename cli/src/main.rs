@@ -6,6 +6,7 @@
 mod attach;
 mod client;
 mod commands;
+mod context;
 mod error;
 mod filter;
 mod flags;
@@ -34,8 +35,9 @@ use std::process::ExitCode;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, Parser};
 
-use crate::client::{Client, TargetArgs};
+use crate::client::{Client, Target, TargetArgs};
 use crate::commands::Command;
+use crate::context::ContextStore;
 use crate::error::CliError;
 
 /// Manage a shoal cluster
@@ -86,7 +88,15 @@ fn explain(mut error: clap::Error, words: &[OsString]) -> clap::Error {
 }
 
 fn run(cli: Cli) -> Result<(), CliError> {
-    let client = Client::new(cli.target.target(|name| std::env::var(name).ok())?);
+    let current_context = || ContextStore::locate().map_or(Ok(None), |store| store.current());
+    let target = cli.target.target(|name| std::env::var(name).ok(), current_context)?;
+    if matches!(target, Target::Context(_)) && cli.command.needs_named_node() {
+        return Err(CliError::Misused(format!(
+            "this command changes one node, and {target} leads to any manager; name the node with -H ssh://USER@HOST, \
+             or this machine with --context default"
+        )));
+    }
+    let client = Client::new(target);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

@@ -236,9 +236,7 @@ fn error_position(error: &serde_json::Error) -> String {
 }
 
 fn path() -> Option<PathBuf> {
-    let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-    let directory = set("DOCKER_CONFIG").map(PathBuf::from);
-    Some(directory.or_else(|| Some(PathBuf::from(set("HOME")?).join(".docker")))?.join("config.json"))
+    Some(crate::context::docker_directory()?.join("config.json"))
 }
 
 /// Returns the name of a registry in Docker's configuration files.

@@ -8,11 +8,13 @@ use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::str::FromStr;
 use std::time::{Duration, SystemTime};
 
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, Command};
 
+use super::SOCKET_DEFAULT;
 use crate::error::CliError;
 
 /// Timeout for logging in. The user may have to type a passphrase meanwhile.
@@ -50,6 +52,27 @@ impl Remote {
         }
         Ok(Self { authority: authority.to_owned(), socket: if path.len() > 1 { path } else { socket }.to_owned() })
     }
+
+    pub(crate) fn authority(&self) -> &str {
+        &self.authority
+    }
+
+    pub(crate) fn socket(&self) -> &str {
+        &self.socket
+    }
+}
+
+/// Reads the address of a node, with or without `ssh://`.
+impl FromStr for Remote {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let text = text.strip_prefix("ssh://").unwrap_or(text);
+        if text.contains(char::is_whitespace) || text.contains("://") {
+            return Err("expected [USER@]HOST[:PORT]");
+        }
+        Self::parse(text, SOCKET_DEFAULT)
+    }
 }
 
 impl fmt::Display for Remote {
@@ -62,12 +85,13 @@ impl fmt::Display for Remote {
 #[derive(Debug)]
 pub(super) struct ForwardedSocket {
     socket: PathBuf,
+    remote: Remote,
     _ssh: Child,
 }
 
 impl ForwardedSocket {
     /// Logs in with `program`, which prints its own errors and questions.
-    pub(super) async fn open(program: &Path, remote: &Remote) -> Result<Self, CliError> {
+    pub(super) async fn open(program: &Path, remote: &Remote, connect_timeout: Duration) -> Result<Self, CliError> {
         let failed = |why: &dyn fmt::Display| CliError::Failed(format!("failed to connect to {remote}: {why}"));
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
         let directory = std::env::temp_dir().join(format!("shoal-{}-{}", std::process::id(), now.subsec_nanos()));
@@ -77,7 +101,8 @@ impl ForwardedSocket {
         let mut ssh = Command::new("sh");
         ssh.args(["-c", CLEANUP_SCRIPT, "sh"]).arg(&directory).arg(program);
         // A shared connection would keep the forwarding after this command has ended.
-        ssh.args(["-T", "-S", "none", "-o", "ExitOnForwardFailure=yes", "-o", "ConnectTimeout=30"]);
+        ssh.args(["-T", "-S", "none", "-o", "ExitOnForwardFailure=yes"]);
+        ssh.args(["-o", &format!("ConnectTimeout={}", connect_timeout.as_secs())]);
         ssh.arg("-L").arg(format!("{}:{}", socket.display(), remote.socket));
         ssh.args(["--", &format!("ssh://{}", remote.authority), &format!("echo {READY} && cat")]);
         let mut ssh = ssh.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map_err(|error| failed(&error))?;
@@ -93,10 +118,14 @@ impl ForwardedSocket {
         };
         let ready = tokio::time::timeout(LOGIN_TIMEOUT, ready).await;
         match ready {
-            Ok(true) => Ok(Self { socket, _ssh: ssh }),
+            Ok(true) => Ok(Self { socket, remote: remote.clone(), _ssh: ssh }),
             Ok(false) => Err(failed(&format!("ssh has ended; try 'ssh ssh://{}' alone", remote.authority))),
             Err(_) => Err(failed(&format!("no login within {} s", LOGIN_TIMEOUT.as_secs()))),
         }
+    }
+
+    pub(super) fn remote(&self) -> &Remote {
+        &self.remote
     }
 
     pub(super) fn socket(&self) -> &Path {
@@ -124,7 +153,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_failed_login_is_an_error_that_names_the_machine() {
-        let error = ForwardedSocket::open(Path::new("false"), &Remote::parse("n1", "/s").unwrap()).await.unwrap_err();
+        let error = ForwardedSocket::open(Path::new("false"), &Remote::parse("n1", "/s").unwrap(), LOGIN_TIMEOUT)
+            .await
+            .unwrap_err();
         assert_eq!(error.to_string(), "failed to connect to ssh://n1/s: ssh has ended; try 'ssh ssh://n1' alone");
     }
 }

@@ -7,17 +7,21 @@ use clap::ArgAction;
 use clap::builder::BoolishValueParser;
 use shoal_protocol::endpoint::{Endpoint, TcpEndpoint};
 
+use super::SOCKET_DEFAULT;
 use super::ssh::Remote;
+use crate::context;
 use crate::error::CliError;
 
-/// Default socket of the daemon.
-const SOCKET_DEFAULT: &str = "/run/shoal/shoal.sock";
-/// Environment variables for the daemon's address, in the order of their priority.
-const HOST_VARIABLES: [&str; 2] = ["SHOAL_HOST", "DOCKER_HOST"];
+const CONTEXT_VARIABLE: &str = "SHOAL_CONTEXT";
+/// Environment variables that win over the current context, in the order of their priority.
+pub(crate) const OVERRIDING_VARIABLES: [&str; 3] = ["SHOAL_HOST", CONTEXT_VARIABLE, "DOCKER_HOST"];
 
 /// Flags of all commands that say how to reach the daemon.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct TargetArgs {
+    /// Remembered cluster to connect to [env: SHOAL_CONTEXT] [default: as set by 'shoal context use']
+    #[arg(short, long, value_name = "NAME", conflicts_with = "host")]
+    context: Option<String>,
     /// Daemon socket to connect to [env: SHOAL_HOST, DOCKER_HOST] [default: unix:///run/shoal/shoal.sock]
     #[arg(short = 'H', long, value_name = "URL")]
     pub(crate) host: Option<String>,
@@ -49,6 +53,8 @@ pub(crate) enum Target {
     Tcp(TcpEndpoint, Option<TlsFiles>),
     /// A Unix socket on another machine.
     Ssh(Remote),
+    /// Any manager of the context with this name.
+    Context(String),
 }
 
 /// The certificates for a TLS connection.
@@ -75,6 +81,7 @@ impl fmt::Display for Target {
             Self::Unix(path) => write!(f, "unix://{}", path.display()),
             Self::Tcp(..) => write!(f, "tcp://{}", self.authority()),
             Self::Ssh(remote) => write!(f, "{remote}"),
+            Self::Context(name) => write!(f, "the context '{name}'"),
         }
     }
 }
@@ -83,18 +90,30 @@ impl Target {
     /// Returns the value for the `Host` header. For a Unix socket, this is a fixed word without a meaning.
     pub(crate) fn authority(&self) -> String {
         match self {
-            Self::Unix(_) | Self::Ssh(_) => "shoal".to_owned(),
+            Self::Unix(_) | Self::Ssh(_) | Self::Context(_) => "shoal".to_owned(),
             Self::Tcp(tcp, tls) => TcpEndpoint { port: Some(tcp.port(tls.is_some())), ..tcp.clone() }.to_string(),
         }
     }
 }
 
 impl TargetArgs {
-    /// Returns the address of the daemon. Reads environment variables but no files.
-    pub(crate) fn target(&self, variable: impl Fn(&str) -> Option<String>) -> Result<Target, CliError> {
-        let named = HOST_VARIABLES.iter().filter_map(|name| variable(name)).find(|value| !value.is_empty());
-        let host = self.host.clone().or(named).unwrap_or_else(|| format!("unix://{SOCKET_DEFAULT}"));
-        self.target_at(&host, SOCKET_DEFAULT, variable)
+    /// Returns the address of the daemon. Asks for the current context only if no flag or variable names one.
+    pub(crate) fn target(
+        &self,
+        variable: impl Fn(&str) -> Option<String>,
+        current_context: impl FnOnce() -> Result<Option<String>, CliError>,
+    ) -> Result<Target, CliError> {
+        let set = |name| Some((name, variable(name).filter(|value| !value.is_empty())?));
+        let named = OVERRIDING_VARIABLES.into_iter().find_map(set);
+        let context = match (&self.host, &self.context, &named) {
+            (None, Some(name), _) | (None, None, Some((CONTEXT_VARIABLE, name))) => Some(name.clone()),
+            (Some(host), ..) | (None, None, Some((_, host))) => return self.target_at(host, SOCKET_DEFAULT, variable),
+            (None, None, None) => current_context()?,
+        };
+        match context.filter(|name| name != context::DEFAULT) {
+            Some(name) => self.without_tls(Target::Context(name.clone()), &name),
+            None => self.target_at(&format!("unix://{SOCKET_DEFAULT}"), SOCKET_DEFAULT, variable),
+        }
     }
 
     /// Returns the address that `host` means. `socket` is the path for an `ssh://` that names none.
@@ -114,6 +133,11 @@ impl TargetArgs {
                 Endpoint::Tcp(tcp) => return Ok(Target::Tcp(tcp, self.tls(variable)?)),
             },
         };
+        self.without_tls(target, host)
+    }
+
+    /// Returns a target that has no TLS, unless a flag asks for that.
+    fn without_tls(&self, target: Target, host: &str) -> Result<Target, CliError> {
         match self.flag_for_tcp() {
             None => Ok(target),
             Some(flag) => {
@@ -176,7 +200,8 @@ mod tests {
     fn target(flags: &[&str], variables: &[(&str, &str)]) -> Result<Target, CliError> {
         let flags = Flags::try_parse_from([&["shoal"], flags].concat()).unwrap();
         let all = [variables, &[("HOME", "/root")]].concat();
-        flags.target.target(|name| all.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned()))
+        let variable = |name: &str| all.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned());
+        flags.target.target(variable, || Ok(variable("current context")))
     }
 
     #[test]
@@ -191,6 +216,11 @@ mod tests {
             (&["-H", "tcp://[::1]", "--tls"], &[], "tcp://[::1]:2376"),
             (&[], &[("DOCKER_HOST", "tcp://h"), ("DOCKER_TLS_VERIFY", "0")], "tcp://h:2376"),
             (&["--tlsverify=false"], &[("DOCKER_HOST", "tcp://h:9")], "tcp://h:9"),
+            (&[], &[("current context", "a")], "the context 'a'"),
+            (&[], &[("current context", "a"), ("DOCKER_HOST", "unix:///d.sock")], "unix:///d.sock"),
+            (&[], &[("SHOAL_CONTEXT", "b"), ("DOCKER_HOST", "unix:///d.sock")], "the context 'b'"),
+            (&["-c", "c"], &[("SHOAL_HOST", "unix:///s.sock")], "the context 'c'"),
+            (&["-c", "default"], &[("current context", "a")], "unix:///run/shoal/shoal.sock"),
         ] {
             assert_eq!(target(flags, variables).unwrap().to_string(), want, "{flags:?} {variables:?}");
         }
@@ -203,7 +233,7 @@ mod tests {
                 .unwrap()
             {
                 Target::Tcp(_, tls) => tls,
-                Target::Unix(_) | Target::Ssh(_) => panic!("no socket was asked for"),
+                Target::Unix(_) | Target::Ssh(_) | Target::Context(_) => panic!("no socket was asked for"),
             };
         assert_eq!(files(&[], &[]), None);
         assert_eq!(files(&["--tls=false"], &[("DOCKER_TLS", "1")]), None);

@@ -1,8 +1,13 @@
 //! The commands `shoal system …`.
 
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+
 use clap::Subcommand;
 use serde_json::{Value, json};
 use shoal_protocol::units::human_size;
+use tokio::fs::File;
+use tokio::io::{AsyncWriteExt, copy, split};
 
 use super::image;
 use crate::client::Client;
@@ -16,6 +21,9 @@ use crate::prompt::is_confirmed;
 pub(crate) enum SystemCommand {
     /// Remove this node's stopped containers, unused networks and images
     Prune(PruneArgs),
+    /// Connect standard input and output to the daemon, for Docker's client over ssh
+    #[command(hide = true)]
+    DialStdio,
 }
 
 /// Flags of `system prune`.
@@ -35,7 +43,10 @@ pub(crate) struct PruneArgs {
 impl SystemCommand {
     /// Executes the command.
     pub(crate) async fn run(self, client: &Client) -> Result<(), CliError> {
-        let Self::Prune(args) = self;
+        let args = match self {
+            Self::Prune(args) => args,
+            Self::DialStdio => return dial_stdio(client).await,
+        };
         if !args.force && !is_confirmed(&warning(&args))? {
             return Err(CliError::Failed("system prune has been cancelled".to_owned()));
         }
@@ -47,6 +58,21 @@ impl SystemCommand {
         let (images, of_images) = image::prune::prune(client, args.filter, args.all).await?;
         print(&format!("{images}Total reclaimed space: {}\n", human_size(bytes + of_images)))
     }
+}
+
+/// Relays one connection until the daemon ends it. Output may follow the end of the input.
+async fn dial_stdio(client: &Client) -> Result<(), CliError> {
+    let failed = |error| CliError::Failed(format!("failed to relay the connection: {error}"));
+    let open = |stream: BorrowedFd<'_>| stream.try_clone_to_owned().map(|owned| File::from_std(owned.into()));
+    let mut input = open(io::stdin().as_fd()).map_err(failed)?;
+    let mut output = open(io::stdout().as_fd()).map_err(failed)?;
+    let (mut from, mut to) = split(client.connect().await?);
+    tokio::spawn(async move {
+        // A daemon that stops reading says why in its answer.
+        let _ = copy(&mut input, &mut to).await;
+        let _ = to.shutdown().await;
+    });
+    copy(&mut from, &mut output).await.map(drop).map_err(failed)
 }
 
 fn warning(args: &PruneArgs) -> String {

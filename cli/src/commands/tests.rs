@@ -49,6 +49,10 @@ fn calls() -> Vec<Vec<String>> {
     let mut calls = Vec::new();
     let mut left = vec![(Vec::new(), Cli::command())];
     while let Some((words, command)) = left.pop() {
+        // Their names are not the daemon's: they would log in to that host, or change the user's own contexts.
+        if matches!(command.get_name(), "machine" | "context") {
+            continue;
+        }
         for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
             left.push(([&words[..], &[below.get_name().to_owned()]].concat(), below.clone()));
         }

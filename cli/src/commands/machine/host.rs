@@ -1,0 +1,142 @@
+//! The steps on one machine that `init`, `add` and `upgrade` share.
+
+use std::time::{Duration, Instant};
+
+use shoal_protocol::level::Level;
+use shoal_protocol::units::human_size;
+
+use super::facts::Facts;
+use super::package::{Package, PackageArgs};
+use super::shell::Shell;
+use crate::client::{Client, Remote, SOCKET_DEFAULT, Target};
+use crate::error::CliError;
+
+/// Timeout for a node to take its place in the cluster, and the interval at which that is checked.
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The ports of HTTP and HTTPS.
+const WEB_PORTS: [u16; 2] = [80, 443];
+
+/// A machine that can be a node, with a shell of root.
+pub(super) struct Host {
+    pub(super) shell: Shell,
+    pub(super) facts: Facts,
+    /// A client of the machine's daemon. It logs in at its first request, when the user is in the socket's group.
+    pub(super) daemon: Client,
+    socket: String,
+}
+
+impl Host {
+    /// Logs in to a machine and checks it, without changing it; `None` is this one.
+    pub(super) async fn open(remote: Option<&Remote>) -> Result<Self, CliError> {
+        let mut shell = Shell::open(remote).await?;
+        shell.become_root().await?;
+        let socket = remote.map_or(SOCKET_DEFAULT, Remote::socket).to_owned();
+        let facts = read_facts(&mut shell, &socket).await?;
+        facts.check().map_err(|reason| shell.error(reason))?;
+        let installed = if facts.version.is_empty() { "is not installed" } else { &facts.version };
+        shell.report(format!("{} on {}, shoal {installed}", facts.system, facts.architecture));
+        let target = remote.cloned().map_or_else(|| Target::Unix(SOCKET_DEFAULT.into()), Target::Ssh);
+        Ok(Self { shell, facts, daemon: Client::new(target), socket })
+    }
+
+    /// Leaves the machine with a running daemon. A member keeps its version, which only `upgrade` changes.
+    pub(super) async fn provision(&mut self, packages: &PackageArgs, level: Option<Level>) -> Result<(), CliError> {
+        let keeps_version = self.facts.is_member() && !self.facts.version.is_empty();
+        if !keeps_version
+            && !packages.is_preinstalled(&self.facts)
+            && let Some(package) = self.stage(packages, level).await?
+        {
+            self.install(&package).await?;
+        }
+        self.start().await?;
+        self.shell.request("write /usr/local/bin/docker", "serve_docker").await.map(drop)
+    }
+
+    /// Sends a package, and checks that it runs there and in a cluster of `level`. Returns `None` if it is installed.
+    pub(super) async fn stage(
+        &mut self,
+        packages: &PackageArgs,
+        level: Option<Level>,
+    ) -> Result<Option<Package>, CliError> {
+        let shell = &mut self.shell;
+        let package = packages.load(&self.facts).map_err(|reason| shell.error(reason))?;
+        if package.digest == self.facts.digest {
+            return self.check_level(&self.facts.version, level).map(|()| None);
+        }
+        shell.report(format!("sending {}", human_size(package.bytes.len() as u64)));
+        shell.upload(&package.bytes, &package.digest).await?;
+        let output = shell.request("use the package", &format!("inspect {}", package.format.name())).await?;
+        let version = output.lines().find_map(|line| line.strip_prefix("shoald "));
+        let version = version.ok_or_else(|| shell.error("the file is not a package of shoal"))?;
+        self.check_level(version, level).map(|()| Some(package))
+    }
+
+    fn check_level(&self, version: &str, level: Option<Level>) -> Result<(), CliError> {
+        match (Level::from_version(version), level) {
+            (Some(offered), Some(needed)) if offered < needed => Err(self.shell.error(format!(
+                "the package has shoal {version}, and the cluster needs {needed} or newer; name a newer --package"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Installs a staged package, which restarts the daemon.
+    pub(super) async fn install(&mut self, package: &Package) -> Result<(), CliError> {
+        self.shell.request("install shoal", &format!("install {} {}", package.format.name(), package.digest)).await?;
+        self.facts = read_facts(&mut self.shell, &self.socket).await?;
+        self.shell.report(format!("installed shoal {}", self.facts.version));
+        Ok(())
+    }
+
+    /// Starts the daemon unless it runs, and lets the user open its socket.
+    pub(super) async fn start(&mut self) -> Result<(), CliError> {
+        let output = self.shell.request("start shoald", "start").await?;
+        output.lines().for_each(|line| self.shell.report(line));
+        // Logs in here, so that a failed login is not repeated by polling.
+        self.daemon.get_text("/_ping").await.map(drop).map_err(|error| {
+            error.with("The machine's sshd must forward sockets: see AllowStreamLocalForwarding in sshd_config(5).")
+        })
+    }
+
+    /// Polls until `obstacle` finds none. Fails with the last one after a timeout.
+    pub(super) async fn wait(
+        &self,
+        obstacle: impl AsyncFn() -> Result<Option<String>, CliError>,
+    ) -> Result<(), CliError> {
+        let began = Instant::now();
+        while let Some(reason) = obstacle().await.unwrap_or_else(|error| Some(error.to_string())) {
+            if began.elapsed() >= READY_TIMEOUT {
+                return Err(self.shell.error(format!(
+                    "not ready after {} s: {reason}; see 'shoal status', and 'journalctl -u shoald' on the machine",
+                    READY_TIMEOUT.as_secs()
+                )));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Says that `--advertise-addr` comes too late for a member. It is no error, as a command may be run again.
+    pub(super) fn mention_kept_address(&self, advertise_addr: Option<&str>) {
+        if advertise_addr.is_some() && self.facts.is_member() {
+            self.shell.report("a member keeps its address; to change it, set advertise-addr in /etc/shoal/shoald.toml");
+        }
+    }
+
+    /// Says how to open `ports` and those of websites, if the machine has a firewall. They cannot be tried yet.
+    pub(super) fn mention_firewall(&self, ports: &[u16]) {
+        if let Some(firewall) = &self.facts.firewall {
+            let clients =
+                if ports.is_empty() { "visitors of websites" } else { "other nodes and visitors of websites" };
+            let instruction = firewall.instruction(&[ports, &WEB_PORTS].concat(), false);
+            self.shell.report(format!("it has a firewall; to let {clients} in, {instruction}"));
+        }
+    }
+}
+
+/// Asks a shell of root about its machine, whose daemon listens at `socket`.
+pub(super) async fn read_facts(shell: &mut Shell, socket: &str) -> Result<Facts, CliError> {
+    Ok(Facts::parse(&shell.request("examine the machine", &format!("facts {socket}")).await?))
+}

@@ -1,0 +1,189 @@
+//! Chooses what to install on a machine: one of the user's packages, or the programs beside this one.
+
+use std::env::consts::{ARCH, OS};
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use sha2::{Digest, Sha256};
+
+use super::facts::Facts;
+
+/// Upper bound on the size of a package, which is held in memory. A larger one is refused.
+const PACKAGE_BYTES_MAX: u64 = 1 << 30;
+
+/// The names of each processor: that of `uname -m`, and Debian's.
+const ARCHITECTURES: [[&str; 2]; 2] = [["x86_64", "amd64"], ["aarch64", "arm64"]];
+
+/// What the archive of `scripts/package` needs besides the programs.
+const ARCHIVE_FILES: [(&str, &str); 4] = [
+    ("install", include_str!("../../../../scripts/archive/install")),
+    ("etc/shoal/shoald.toml", include_str!("../../../../docs/shoald.toml")),
+    ("usr/lib/systemd/system/shoald.service", include_str!("../../../../docs/shoald.service")),
+    ("usr/lib/systemd/system/shoal-containers.service", include_str!("../../../../docs/shoal-containers.service")),
+];
+
+/// The flag that names packages.
+#[derive(Debug, clap::Args)]
+pub(super) struct PackageArgs {
+    /// A .deb, .rpm or .tar.gz of shoal; if repeated, each machine gets the first that fits it [default: this program
+    /// and the shoald beside it]
+    #[arg(long = "package", value_name = "FILE", value_parser = PackageFile::parse)]
+    files: Vec<PackageFile>,
+}
+
+/// A package that is ready to be sent.
+pub(super) struct Package {
+    pub(super) format: Format,
+    pub(super) bytes: Vec<u8>,
+    /// SHA-256 of the bytes, in hexadecimal.
+    pub(super) digest: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Format {
+    Deb,
+    Rpm,
+    Archive,
+}
+
+#[derive(Debug, Clone)]
+struct PackageFile {
+    path: PathBuf,
+    format: Format,
+}
+
+impl PackageArgs {
+    /// Returns true if no package was named, and the machine has this version from its package manager.
+    pub(super) fn is_preinstalled(&self, facts: &Facts) -> bool {
+        self.files.is_empty() && facts.is_packaged && facts.version == env!("CARGO_PKG_VERSION")
+    }
+
+    /// Reads the package that fits a machine.
+    pub(super) fn load(&self, facts: &Facts) -> Result<Package, String> {
+        let (format, bytes) = match self.choose(facts)? {
+            Some(file) => (file.format, read(&file.path).map_err(|error| error.to_string())?),
+            None => (Format::Archive, pack_programs().map_err(|error| format!("{error}; name a --package"))?),
+        };
+        Ok(Package { format, digest: hex::encode(Sha256::digest(&bytes)), bytes })
+    }
+
+    /// Returns the first file that fits a machine; `None` stands for the programs.
+    fn choose(&self, facts: &Facts) -> Result<Option<&PackageFile>, String> {
+        let mut reasons = Vec::new();
+        if self.files.is_empty() {
+            let platform = if OS == "linux" { ARCH } else { OS };
+            match mismatch(Format::Archive, Some(platform), facts) {
+                Some(reason) => reasons.push(format!("this program {reason}")),
+                None => return Ok(None),
+            }
+        }
+        for file in &self.files {
+            match mismatch(file.format, file.architecture(), facts) {
+                Some(reason) => reasons.push(format!("{} {reason}", file.path.display())),
+                None => return Ok(Some(file)),
+            }
+        }
+        Err(format!("{}; name a package that fits with --package", reasons.join("; ")))
+    }
+}
+
+impl Format {
+    /// Returns the word that `remote.sh` takes.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Deb => "deb",
+            Self::Rpm => "rpm",
+            Self::Archive => "archive",
+        }
+    }
+}
+
+impl PackageFile {
+    fn parse(path: &str) -> Result<Self, &'static str> {
+        let format = match path.trim_end_matches(".gz").rsplit_once('.') {
+            Some((_, "deb")) => Format::Deb,
+            Some((_, "rpm")) => Format::Rpm,
+            Some((_, "tar" | "tgz")) => Format::Archive,
+            _ => return Err("expected a file whose name ends with .deb, .rpm or .tar.gz"),
+        };
+        Ok(Self { path: path.into(), format })
+    }
+
+    /// Returns the processor that the file's name mentions. The machine checks the contents in any case.
+    fn architecture(&self) -> Option<&'static str> {
+        let name = self.path.file_name()?.to_str()?;
+        ARCHITECTURES.iter().find(|names| names.iter().any(|word| name.contains(word))).map(|names| names[0])
+    }
+}
+
+/// Returns why a package does not fit a machine.
+fn mismatch(format: Format, architecture: Option<&str>, facts: &Facts) -> Option<String> {
+    if let Some(other) = architecture.filter(|architecture| *architecture != facts.architecture) {
+        return Some(format!("is built for {other}, and the machine is {}", facts.architecture));
+    }
+    let (fits, reason) = match format {
+        Format::Deb => (facts.has_dpkg, "needs dpkg, which the machine lacks"),
+        Format::Rpm => (facts.has_rpm, "needs rpm, which the machine lacks"),
+        Format::Archive => (!facts.is_packaged, "cannot replace the .deb or .rpm that the machine has"),
+    };
+    (!fits).then(|| reason.to_owned())
+}
+
+/// Packs this program and the daemon beside it as a released archive has them. Equal programs give equal bytes.
+fn pack_programs() -> io::Result<Vec<u8>> {
+    let client = std::env::current_exe()?;
+    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
+    let mut append = |name: &str, mode, bytes: &[u8]| {
+        let mut header = tar::Header::new_gnu();
+        header.set_mode(mode);
+        header.set_size(bytes.len() as u64);
+        archive.append_data(&mut header, Path::new("shoal").join(name), bytes)
+    };
+    append("usr/bin/shoald", 0o755, &read(&client.with_file_name("shoald"))?)?;
+    append("usr/bin/shoal", 0o755, &read(&client)?)?;
+    for (name, text) in ARCHIVE_FILES {
+        append(name, 0o644, text.as_bytes())?;
+    }
+    archive.into_inner()?.finish()
+}
+
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let error = match File::open(path).and_then(|file| file.take(PACKAGE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
+        Ok(count) if count as u64 <= PACKAGE_BYTES_MAX => return Ok(bytes),
+        Ok(_) => io::ErrorKind::FileTooLarge.into(),
+        Err(error) => error,
+    };
+    Err(io::Error::other(format!("failed to read {}: {error}", path.display())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_machine_gets_the_first_package_that_fits() {
+        let all = "s_amd64.deb amd64/s_arm64.deb s.x86_64.rpm s-x86_64.tar.gz";
+        for (files, facts, want) in [
+            (all, "architecture=x86_64 dpkg=yes", Ok("s_amd64.deb")),
+            (all, "architecture=aarch64 dpkg=yes", Ok("amd64/s_arm64.deb")),
+            (all, "architecture=x86_64 rpm=yes", Ok("s.x86_64.rpm")),
+            (all, "architecture=x86_64", Ok("s-x86_64.tar.gz")),
+            (all, "architecture=aarch64 rpm=yes", Err("s_arm64.deb needs dpkg")),
+            ("renamed.tgz", "architecture=riscv64", Ok("renamed.tgz")),
+            ("s.tar.gz", "packaged=yes", Err("cannot replace the .deb or .rpm")),
+            ("", "architecture=m68k", Err("and the machine is m68k; name a package")),
+        ] {
+            let files = files.split_whitespace().map(|file| PackageFile::parse(file).unwrap()).collect();
+            let args = PackageArgs { files };
+            let chosen = args.choose(&Facts::parse(&facts.replace(' ', "\n")));
+            match want {
+                Ok(path) => assert_eq!(chosen.unwrap().unwrap().path, Path::new(path), "{facts}"),
+                Err(reason) => assert!(chosen.unwrap_err().contains(reason), "{facts}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! A shell on a machine that runs `remote.sh` and answers its requests.
+//!
+//! All steps share one login, so a passphrase is not asked for each, and a firewall's limit on logins is not reached.
+
+use std::fmt::Display;
+use std::io::{self, IsTerminal};
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::time::timeout;
+
+use crate::client::Remote;
+use crate::error::CliError;
+use crate::prompt::read_hidden;
+use crate::table::printable;
+
+const SCRIPT: &str = include_str!("remote.sh");
+/// The start of the line that ends an answer.
+const STATUS_PREFIX: &str = "shoal-status ";
+/// Upper bound on an answer. A longer one counts as a broken connection.
+const ANSWER_BYTES_MAX: u64 = 1 << 20;
+/// Timeout for one step, such as an upload or an installation. `ssh` notices a dead connection after 30 s.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const SSH_OPTIONS: [&str; 4] = ["-T", "-oConnectTimeout=30", "-oServerAliveInterval=5", "-oServerAliveCountMax=6"];
+
+/// A running `remote.sh`. It ends when this is dropped.
+pub(super) struct Shell {
+    /// The machine, as messages call it.
+    pub(super) name: String,
+    input: ChildStdin,
+    output: BufReader<ChildStdout>,
+    _process: Child,
+}
+
+impl Shell {
+    /// Logs in to a machine; `None` is this one. `ssh` prints its own questions and errors.
+    pub(super) async fn open(remote: Option<&Remote>) -> Result<Self, CliError> {
+        let name = remote.map_or("localhost", Remote::authority).to_owned();
+        let program = if remote.is_some() { "ssh" } else { "sh" };
+        let mut command = Command::new(program);
+        match remote {
+            Some(_) => command.args(SSH_OPTIONS).args(["--", &format!("ssh://{name}")]).kill_on_drop(true),
+            None => command.arg("-c"),
+        };
+        command.arg(format!(r#"exec sh -c 'eval "$1"' sh '{}'"#, SCRIPT.replace('\'', r"'\''")));
+        let process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut process =
+            process.map_err(|error| CliError::Failed(format!("failed to run {program}: {error}; is it installed?")))?;
+        let input = process.stdin.take().expect("it is a pipe");
+        let output = BufReader::new(process.stdout.take().expect("it is a pipe"));
+        let mut shell = Self { name, input, output, _process: process };
+        match shell.exchange("log in", &[]).await {
+            Ok(_) => Ok(shell),
+            Err(_) => Err(shell.error(format!(
+                "failed to log in; check the address, the user and your key (ssh-add, or IdentityFile in \
+                 ~/.ssh/config) until 'ssh ssh://{}' gives you a shell",
+                shell.name
+            ))),
+        }
+    }
+
+    /// Gets the rights of root, by sudo if necessary.
+    pub(super) async fn become_root(&mut self) -> Result<(), CliError> {
+        if !self.request("use sudo", "root").await?.ends_with("password") {
+            return Ok(());
+        }
+        if !io::stdin().is_terminal() {
+            return Err(self.error(
+                "sudo wants a password or refuses this user, and there is no terminal to ask on; log in as root, or \
+                 allow the user sudo with NOPASSWD",
+            ));
+        }
+        let password = read_hidden(&format!("Password for sudo on {}", self.name));
+        let password = password.map_err(|error| self.error(format!("failed to read the password: {error}")))?;
+        self.request("use sudo", &format!("{password}\n{password}")).await.map(drop)
+    }
+
+    /// Sends a request and returns its output. `purpose` completes "failed to" in an error.
+    pub(super) async fn request(&mut self, purpose: &str, request: &str) -> Result<String, CliError> {
+        self.exchange(purpose, &[request.as_bytes(), b"\n"]).await
+    }
+
+    /// Sends a package, which the machine checks against its digest.
+    pub(super) async fn upload(&mut self, bytes: &[u8], digest: &str) -> Result<(), CliError> {
+        let request = format!("receive {} {digest}\n", bytes.len());
+        self.exchange("send the package", &[request.as_bytes(), bytes]).await.map(drop)
+    }
+
+    async fn exchange(&mut self, purpose: &str, parts: &[&[u8]]) -> Result<String, CliError> {
+        let exchange = async {
+            for part in parts {
+                self.input.write_all(part).await?;
+            }
+            read_answer(&mut self.output).await
+        };
+        let cause = match timeout(STEP_TIMEOUT, exchange).await {
+            Ok(Ok(Ok(output))) => return Ok(output),
+            Ok(Ok(Err(output))) => output,
+            Ok(Err(_)) => "the connection broke; run the same command again to continue".to_owned(),
+            Err(_) => format!("no answer within {} minutes", STEP_TIMEOUT.as_secs() / 60),
+        };
+        Err(self.error(format!("failed to {purpose}: {cause}")))
+    }
+
+    /// Prints a line of progress.
+    pub(super) fn report(&self, text: impl Display) {
+        eprintln!("{}", printable(&format!("{}: {text}", self.name)));
+    }
+
+    /// Returns an error that names the machine.
+    pub(super) fn error(&self, text: impl Display) -> CliError {
+        CliError::Failed(format!("{}: {text}", self.name))
+    }
+}
+
+/// Reads the output of one request, which is the inner error if the request failed.
+async fn read_answer(from: impl AsyncBufRead + Unpin) -> io::Result<Result<String, String>> {
+    let mut lines = from.take(ANSWER_BYTES_MAX).split(b'\n');
+    let mut output = String::new();
+    while let Some(line) = lines.next_segment().await? {
+        let line = String::from_utf8_lossy(&line);
+        match line.strip_prefix(STATUS_PREFIX) {
+            Some("0") => return Ok(Ok(output.trim().to_owned())),
+            Some(_) => return Ok(Err(output.trim().to_owned())),
+            None => output.extend([&line, "\n"]),
+        }
+    }
+    Err(io::ErrorKind::UnexpectedEof.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_answer_counts_only_with_its_status() {
+        let mut stream = &b"Welcome\nready\nshoal-status 0\nno room\nshoal-status 1\nhalf"[..];
+        assert_eq!(read_answer(&mut stream).await.unwrap(), Ok("Welcome\nready".to_owned()));
+        assert_eq!(read_answer(&mut stream).await.unwrap(), Err("no room".to_owned()));
+        assert!(read_answer(&mut stream).await.is_err());
+        assert!(read_answer(BufReader::new(tokio::io::repeat(b'x'))).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn the_script_answers_requests_and_runs_nothing_else() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let request = format!("probe 127.0.0.1 {}", listener.local_addr().unwrap().port());
+        let mut shell = Shell::open(None).await.unwrap();
+        assert_eq!(shell.request("probe", &request).await.unwrap(), "open");
+        let error = shell.request("greet", "echo hello").await.unwrap_err().to_string();
+        assert!(error.starts_with("localhost: failed to greet: the connection broke"), "{error}");
+    }
+}

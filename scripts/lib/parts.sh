@@ -325,6 +325,20 @@ run_machine-kinds() {
   story packages --with rpm -- target/package/shoal-*.{rpm,tar.gz}
 }
 
+part setup 20 "'shoal machine' and contexts, in namespaces and on a machine with systemd" \
+  cli/src/{client,context,commands/context,commands/machine} scripts/{archive,deb} tests/machine/{namespaces,setup}
+run_setup() {
+  prepare_labs
+  need sshd openssh-server
+  need sudo sudo
+  need pgrep procps
+  need_newest_client
+  build_package
+  stage 'build release e5d2c459' scripts/build-release e5d2c459
+  stage 'five machines' timeout 1200 tests/machine/setup target/released/e5d2c459 target/compat-client/usr/bin/docker
+  story setup-systemd --with openssh-server,sudo,ufw --timeout 1200 -- target/package/shoal_*.deb
+}
+
 # Several daemons share the emulated processor in the next three, so they run the programs as they are shipped.
 
 part machine-demo 20 'the demo on Debian 12 and 13, built as shipped' tests/machine/demo tests/src/walk.rs
@@ -424,6 +438,13 @@ run_rivals() {
     stage "$managers managers" lab up "$managers" --managers "$managers"
     stage 'writes of equal texts' lab rivals --seed "$(new_seed)" --for "$(share 4)s" --equal
   done
+}
+
+part workflow 1 'actionlint over the workflow for releases' .github/workflows
+run_workflow() {
+  need shellcheck shellcheck
+  need_actionlint
+  stage actionlint actionlint
 }
 
 part crates 8 "advisories, each program alone as 'cargo install' builds it, and rustdoc" Cargo.toml Cargo.lock {cli,node}/Cargo.toml

@@ -32,6 +32,9 @@ pub(crate) struct InitArgs {
     /// Availability of the node
     #[arg(long, value_parser = ["active", "pause", "drain"], default_value = "active")]
     availability: String,
+    /// UDP port of VXLAN, for networks without encryption (1024 to 49151) [default: 4789]
+    #[arg(long, value_name = "PORT", conflicts_with_all = ["restore", "force_new_cluster"])]
+    data_path_port: Option<u32>,
     /// Default address pool in CIDR format (may be repeated)
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     default_addr_pool: Vec<String>,
@@ -64,6 +67,7 @@ pub(crate) async fn run(client: &Client, args: InitArgs) -> Result<(), CliError>
         auto_lock_managers: args.autolock,
         availability: args.availability,
         force_new_cluster: args.force_new_cluster,
+        data_path_port: args.data_path_port.unwrap_or_default(),
         default_addr_pool: args.default_addr_pool,
         subnet_size: args.default_addr_pool_mask_length,
         spec,

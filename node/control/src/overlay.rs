@@ -17,6 +17,7 @@ use shoal_protocol::{NodeId, ObjectId, TaskId};
 const TASKS_PREFIX: &str = "tasks.";
 
 pub mod addresses;
+pub mod backlog;
 pub mod paths;
 pub mod plan;
 pub mod quarantine;

@@ -22,7 +22,7 @@ const KEPT: [&str; 17] = [
     "CheckDuplicate",
     "Consistency",
     "DataPathAddr",
-    "DataPathPort",
+    "Spec.DataPathPort",
     "DriverOpts",
     "Isolation",
     "NodeSpec.Name",

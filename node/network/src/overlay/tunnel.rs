@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use shoal_control::overlay::Plan;
+use shoal_control::overlay::backlog::Backlog;
 use shoal_control::overlay::paths::{Candidate, Event};
 use shoal_control::token_bucket::TokenBucket;
 use shoal_protocol::overlay_path::Signal;
@@ -61,7 +62,7 @@ pub(super) struct Streams {
     metrics: OverlayMetrics,
     /// Takes signals and reports of traffic. Both are repeated, so they may be dropped.
     paths: mpsc::Sender<Event>,
-    queues: Mutex<BTreeMap<NodeId, mpsc::Sender<Bytes>>>,
+    queues: Mutex<BTreeMap<NodeId, (mpsc::Sender<Bytes>, Backlog)>>,
     signal_limits: Mutex<BTreeMap<NodeId, TokenBucket>>,
     started: Instant,
 }
@@ -89,21 +90,27 @@ impl Streams {
     /// Queues a packet for a node, and opens a stream if there is none.
     fn send(&self, node: NodeId, packet: Bytes) {
         let mut queues = self.queues.lock();
-        let queue = queues.entry(node).or_insert_with(|| mpsc::channel(1).0);
+        let (queue, backlog) = queues.entry(node).or_insert_with(|| (mpsc::channel(1).0, Backlog::default()));
         if queue.is_closed() {
             let (sender, packets) = mpsc::channel(QUEUE_MAX);
             *queue = sender;
             self.runtime.spawn(send_to_node(packets, node, self.links.clone(), self.metrics.clone()));
         }
-        if queue.try_send(packet).is_err() {
+        let waiting = QUEUE_MAX - queue.capacity();
+        let is_admitted = waiting < QUEUE_MAX && backlog.admit(packet.len(), waiting, self.now());
+        if !is_admitted || queue.try_send(packet).is_err() {
             self.metrics.congested.inc();
         }
+    }
+
+    fn now(&self) -> Time {
+        Time(0) + self.started.elapsed()
     }
 
     /// Passes a signal on, with the addresses that its link shows. Ignores one that this version cannot read.
     fn receive_signal(&self, from: NodeId, frame: &[u8]) {
         let limit = || TokenBucket::new(SIGNAL_BURST, SIGNAL_INTERVAL);
-        if !self.signal_limits.lock().entry(from).or_insert_with(limit).take(Time(0) + self.started.elapsed()) {
+        if !self.signal_limits.lock().entry(from).or_insert_with(limit).take(self.now()) {
             return;
         }
         let (Ok(signal), Some(links)) = (codec::decode_lenient(frame), self.links.get()) else { return };

@@ -18,10 +18,13 @@ const FULL_SIZE_INTERVAL: Duration = Duration::from_secs(4);
 /// Delay before an unanswered probe is repeated on a path that is up.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Number of unanswered probes in a row that take a path down.
-const PROBES_TO_FAIL: u32 = 8;
+/// Least time that a reply gets on a path that is down.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(700);
 
-/// Number of answered probes of full size in a row that bring a path up.
+/// Number of unanswered probes in a row that take a path down.
+const PROBES_TO_FAIL: u32 = 10;
+
+/// A path comes up when the answered probes of full size outnumber the lost ones by this.
 const PROBES_TO_RECOVER: u32 = 4;
 
 /// Size of a small probe: the headers of IPv4 and ICMP.
@@ -84,7 +87,7 @@ pub(super) struct Path {
     /// Size of the last probe. Only a reply of that size answers it.
     probe_bytes: u16,
     unanswered: u32,
-    /// Number of answered probes of full size in a row, while the path is down.
+    /// Answered probes of full size less the lost ones, while the path is down.
     answered: u32,
     /// Time of the last reply while the path is down.
     last_reply: Option<Time>,
@@ -122,12 +125,12 @@ impl Path {
             *self = Self::new(PathConfig { is_up: false, ..self.config }, now);
         }
         if self.unanswered > 0 {
-            self.answered = 0;
+            self.answered = self.answered.saturating_sub(1);
         }
         let (is_full_size, next_probe) = if self.config.is_up {
             (self.next_full_size <= now, now + RETRY_DELAY)
         } else {
-            (self.unanswered == 0 && self.last_reply.is_some(), next_interval(next_interval(now)))
+            (self.unanswered == 0 && self.last_reply.is_some(), next_interval(now + ROUND_TRIP_MAX))
         };
         self.next_probe = next_probe;
         self.unanswered = self.unanswered.saturating_add(1);
@@ -160,7 +163,8 @@ impl Path {
         }
         let has_timed_out = now.since(self.tried_since) >= ENDPOINT_TIMEOUT;
         let has_replies = self.last_reply.is_some_and(|reply| now.since(reply) < ENDPOINT_TIMEOUT);
-        if has_timed_out {
+        // If a probe of full size has passed lately, the link is only congested.
+        if has_timed_out && self.next_full_size <= now {
             self.obstacle =
                 Some(if has_replies { Obstacle::TooLarge(self.config.mtu) } else { Obstacle::Blocked(port) });
         }

@@ -130,7 +130,7 @@ fn only_networks_without_encryption_take_vxlan() {
 
 #[test]
 fn a_path_is_left_within_seconds_and_taken_again() {
-    for (mtu, seconds, obstacle) in [(0, 3, Obstacle::Blocked(PORT)), (1280, 7, Obstacle::TooLarge(1420))] {
+    for (mtu, seconds, obstacle) in [(0, 4, Obstacle::Blocked(PORT)), (1280, 8, Obstacle::TooLarge(1420))] {
         let mut pair = Pair::connected();
         pair.mtu = mtu;
         assert_eq!((pair.run(seconds), pair.obstacle()), ([None; 2], None), "{mtu}");

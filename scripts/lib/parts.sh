@@ -159,6 +159,15 @@ run_links() {
   run_cluster
 }
 
+part paths 8 'real clusters: packets by WireGuard and VXLAN, and their way back to the stream' \
+  node/network/src/overlay node/control/src/overlay/paths tests/src/packet_path
+claims_modules packet_paths
+run_paths() {
+  need wireguard-go wireguard-go
+  stage 'build release e5d2c459' scripts/build-release e5d2c459
+  run_cluster
+}
+
 part databases 10 'real clusters: volumes that move, and PostgreSQL while machines fail' \
   node/containers/src/{moves,embedded/volumes,embedded/storage/volumes} node/control/src/orchestrator tests/src/database tests/stacks/database
 claims_modules database volumes
@@ -332,7 +341,7 @@ run_machine-kinds() {
   story packages --with rpm -- target/package/shoal-*.{rpm,tar.gz}
 }
 
-# Several daemons share the emulated processor in the next three, so they run the programs as they are shipped.
+# Several daemons share the emulated processor in the next four, so they run the programs as they are shipped.
 
 part machine-demo 20 'the demo on Debian 12 and 13, built as shipped' tests/machine/demo tests/src/walk.rs
 run_machine-demo() {
@@ -340,6 +349,15 @@ run_machine-demo() {
   for release in bookworm trixie; do
     story demo --release "$release" -- "$shipped"/{lab,shoal,shoald} target/demo/whoami.tar
   done
+}
+
+part machine-wireguard 30 "the kernel's WireGuard: paths, and speed beside Swarm" tests/machine/wireguard node/network/src/overlay/paths/wireguard
+run_machine-wireguard() {
+  build_tests
+  build_shipped bench
+  cp "$(cargo nextest list --workspace --list-type binaries-only --message-format json | grep -o '/[^"]*/deps/e2e-[0-9a-f]*')" "$scratch/e2e"
+  tar --absolute-names -cf "$scratch/repository.tar" "$PWD"/{scripts/engine,target/demo/whoami.tar}
+  story wireguard --with docker.io,haproxy,iptables,wrk --timeout 2400 -- "$shipped"/{bench,shoal,shoald} "$scratch"/{e2e,repository.tar}
 }
 
 part beside-swarm 30 'who reaches whom beside Swarm with ip_vs, with the docker driver' tests/machine/beside-swarm tests/compat/reach.py

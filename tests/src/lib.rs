@@ -16,6 +16,7 @@ pub mod isolation;
 pub mod lab;
 pub mod load;
 pub mod pack_image;
+pub mod packet_path;
 pub mod released;
 pub mod shoal;
 pub mod terminal;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use shoal_tests::http;
-use shoal_tests::lab::{Driver, IMAGE, Lab, PORT};
+use shoal_tests::lab::{Driver, IMAGE, Lab, Link, PORT};
 use shoal_tests::wait::wait_until;
 
 use crate::leftovers::output;
@@ -62,13 +62,15 @@ fn tasks_reach_their_own_networks_alone_with_engines() -> Result<()> {
 
 fn on(driver: Driver) -> Result<()> {
     let cluster = cluster(2, driver, |_| {})?;
+    // Packets take the stream here, whatever the kernel has. `packet_paths` checks the other paths.
+    cluster.node(2).set_link(Link { block_udp: true, ..Link::default() })?;
     cluster.form()?;
     cluster.load_image()?;
-    check(&cluster, reach(&cluster))
+    check(&cluster, create(&cluster, &[]).and_then(|()| check_matrix(&cluster)))
 }
 
-fn reach(lab: &Lab) -> Result<()> {
-    create(lab)?;
+/// Checks who reaches whom among the services of [`create`].
+pub(crate) fn check_matrix(lab: &Lab) -> Result<()> {
     sees_its_client(lab)?;
     let (namespaces, mut targets) = find(lab)?;
     for ((name, reached), (_, node, _)) in REACHED.into_iter().zip(SERVICES) {
@@ -85,10 +87,11 @@ fn reach(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-fn create(lab: &Lab) -> Result<()> {
+/// Creates the services, and their networks with further flags.
+pub(crate) fn create(lab: &Lab, network_flags: &[&str]) -> Result<()> {
     let shoal = lab.node(1).shoal();
     for (network, flags) in [("red", &[][..]), ("blue", &[]), ("inner", &["--internal"]), ("shut", &["--internal"])] {
-        shoal.ok(&[&["network", "create", "-d", "overlay"], flags, &[network]].concat())?;
+        shoal.ok(&[&["network", "create", "-d", "overlay"], flags, network_flags, &[network]].concat())?;
     }
     for (name, node, network) in SERVICES {
         let place = format!("node.hostname==n{node}");

@@ -95,22 +95,31 @@ fn have_many_ports(node: Node<'_>) -> Result<()> {
 }
 
 /// A running HAProxy.
-struct Proxy {
+pub(crate) struct Proxy {
     child: Child,
 }
 
 impl Proxy {
     fn start(node: Node<'_>, dir: &Path, tasks: &[SocketAddr]) -> Result<Self> {
+        Self::start_in(node.namespace().as_deref(), (node.address(), PEER_PORT).into(), dir, tasks)
+    }
+
+    /// Starts it at an address in a network namespace, with its configuration in `dir`.
+    pub(crate) fn start_in(
+        namespace: Option<&Path>,
+        bind: SocketAddr,
+        dir: &Path,
+        tasks: &[SocketAddr],
+    ) -> Result<Self> {
         let servers = tasks.iter().enumerate().map(|(index, task)| format!("  server task{index} {task}\n"));
         let config = format!(
             "global\n  nbthread 2\n  maxconn 8192\ndefaults\n  mode tcp\n  timeout connect 3s\n  timeout client 1m\n  timeout server 1m\n\
-             frontend published\n  bind {}:{PEER_PORT}\n  default_backend tasks\nbackend tasks\n  balance random(2)\n{}",
-            node.address(),
+             frontend published\n  bind {bind}\n  default_backend tasks\nbackend tasks\n  balance random(2)\n{}",
             servers.collect::<String>()
         );
         let path = dir.join("haproxy.cfg");
         fs::write(&path, config)?;
-        let child = http::in_namespace(node.namespace().as_deref(), || {
+        let child = http::in_namespace(namespace, || {
             // In its own session, as the daemon is, because the kernel first divides the CPU time among sessions.
             let haproxy = ["haproxy", "-db", "-f"];
             let command = Command::new("setsid").args(haproxy).arg(&path).stdout(Stdio::null()).spawn();

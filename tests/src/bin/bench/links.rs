@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use regex::Regex;
 use shoal_tests::isolation::stand_apart;
 use shoal_tests::lab::{Guard, Lab, LabConfig, Link, Nat};
+use shoal_tests::packet_path::WireGuardGo;
 use shoal_tests::traffic::{Requests, Route, Transfer, mbit};
 use shoal_tests::wan::{Bulk, Harm, Testbed};
 
@@ -44,6 +45,9 @@ pub(crate) struct Options {
     /// Option of the overlay network
     #[arg(long, value_name = "KEY=VALUE")]
     network_opt: Vec<String>,
+    /// Let wireguard-go stand in if the kernel has no WireGuard
+    #[arg(long)]
+    wireguard_go: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -138,6 +142,7 @@ impl Row {
         let flags: Vec<&str> = options.network_opt.iter().flat_map(|option| ["--opt", option]).collect();
         let measured = lab.form().and_then(|()| {
             lab.load_image()?;
+            let _devices = options.wireguard_go.then(|| WireGuardGo::start_if_needed(&lab)).transpose()?;
             let testbed = Testbed::between(lab.node(near), lab.node(far), &flags)?;
             match self.table {
                 Table::Faults | Table::FaultsBehindNat => self.faults(printer, testbed),

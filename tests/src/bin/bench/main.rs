@@ -66,6 +66,8 @@ struct Args {
     down: bool,
     #[command(flatten)]
     links: links::Options,
+    #[command(flatten)]
+    networks: networks::Options,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -106,7 +108,7 @@ enum Name {
     FalseAlarmsPause,
     /// Throughput of a published port, local and through the tunnel, compared with HAProxy and with direct connections
     Ingress,
-    /// Throughput between tasks in an overlay network, compared with Docker Swarm and wireguard-go
+    /// Throughput between tasks on each path of an overlay network, compared with Docker Swarm
     Networks,
     /// False alarms, failover and throughput on far, lossy and narrow links and behind NAT, compared with VXLAN
     Links,
@@ -252,7 +254,7 @@ fn run(args: &Args) -> Result<()> {
             Name::FalseAlarmsLoss => alarms::false_alarms(&printer, &lab, Disturbance::Loss, args.duration)?,
             Name::FalseAlarmsPause => alarms::false_alarms(&printer, &lab, Disturbance::Pause, args.duration)?,
             Name::Ingress => ingress::ingress(&printer, &lab)?,
-            Name::Networks => networks::networks(&printer, &lab)?,
+            Name::Networks => networks::networks(&printer, &lab, &args.networks)?,
             Name::Links => links::links(&printer, &lab, &args.links)?,
             Name::Database => database::database(&printer, &lab, args.swarm > 0)?,
             Name::LoadKill => load::under_load(&printer, &lab, Loss::Crash)?,

@@ -1,102 +1,157 @@
-//! Measures connections between tasks through an overlay network, on one node and between two. Compares them with
-//! Docker Swarm's overlay network, which is not encrypted here, and with Debian's `wireguard-go`, which is.
+//! Measures connections between tasks on each path of an overlay network, beside Docker Swarm's overlay with and
+//! without encryption. Also compares a published port's tunnel with two proxies that WireGuard connects.
 //!
 //! All clusters run at the same time, and the ways take turns, so that all are measured under the same conditions. The
 //! clients run in the network namespace of a task.
 
-use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use regex::Regex;
 use serde_json::{Value, json};
 use shoal_tests::http;
 use shoal_tests::lab::hosts::Hosts;
 use shoal_tests::lab::network::SWARM;
 use shoal_tests::lab::{Guard, IMAGE, Lab, LabConfig, process};
+use shoal_tests::packet_path::{PacketPath, WireGuardGo, has_kernel_wireguard};
 use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_for;
 
+use super::ingress::Proxy;
 use super::swarm::api::call;
 use super::{LabArgs, Printer, load_average};
-use crate::throughput::{Kind, LIMIT, ROUNDS, Route, compare, wait_open};
+use crate::throughput::{Kind, Route, measure, wait_open};
 
 /// Environment variable that marks each container with its place, by which its process is found.
 const VARIABLE: &str = "BENCH_PLACE";
 
-/// Port of the container that uses its host's network.
+/// Port of the container that uses its host's network, of the published service, and of the proxies.
 const HOST_PORT: u16 = 8088;
 
 /// Timeout for a container to start, and for a request to Docker's API.
 const START_WAIT: Duration = Duration::from_secs(60);
 
-/// The first three bytes of the addresses in each network, by which a container's address in it is found.
-const SHOAL: [u8; 3] = [10, 77, 1];
-const PEER: [u8; 3] = [10, 77, 2];
-const WIREGUARD: [u8; 3] = [10, 77, 3];
+/// The networks of each cluster, with the first three bytes of their addresses.
+const PLAIN: (&str, [u8; 3]) = ("plain", [10, 77, 1]);
+const ENCRYPTED: (&str, [u8; 3]) = ("encrypted", [10, 77, 2]);
+
+/// Each way with those that it is compared with.
+const PEERS: [(&str, &[&str]); 6] = [
+    ("vxlan", &["swarm", "hosts"]),
+    ("wireguard", &["swarm-encrypted", "swarm"]),
+    ("wireguard-go", &["swarm"]),
+    ("stream", &["swarm-encrypted", "swarm"]),
+    ("within", &["swarm-within"]),
+    ("published", &["proxies"]),
+];
+
+#[derive(Debug, clap::Args)]
+#[group(id = "networks")]
+#[command(next_help_heading = "Options of 'networks'")]
+pub(crate) struct Options {
+    /// Only the ways whose names match, such as 'vxlan|swarm$'
+    #[arg(long, value_name = "REGEX")]
+    ways: Option<Regex>,
+    /// Number of measurements of each way
+    #[arg(long, default_value = "5")]
+    samples: NonZeroUsize,
+}
 
 /// Measures all ways and prints their rates, for shoal's with the ratios to the others.
-pub(crate) fn networks(printer: &Printer, args: &LabArgs) -> Result<()> {
-    let lab = Guard(Lab::create(LabConfig::new(&args.dir, 2, args.driver)?)?);
+pub(crate) fn networks(printer: &Printer, args: &LabArgs, options: &Options) -> Result<()> {
+    let lab = Guard(Lab::create(LabConfig { managers: 1, ..LabConfig::new(&args.dir, 3, args.driver)? })?);
     lab.form()?;
     lab.load_image()?;
+    let _devices = WireGuardGo::start_if_needed(&lab)?;
     serve(&lab)?;
+    // Swarm encrypts in the kernel, so it is a peer only for the kernel's WireGuard.
+    let has_wireguard = has_kernel_wireguard()?;
     let hosts = Hosts::create(&args.swarm_dir(), 2)?;
-    serve_in_swarm(&hosts)?;
-    let _tunnels = [Tunnel::start(1)?, Tunnel::start(2)?];
-    connect_tunnels()?;
+    serve_in_swarm(&hosts, has_wireguard)?;
 
-    let ours = |node| format!("shoal-n{node}");
-    let theirs = |host| format!("swarm-n{host}");
-    let host = |network: [u8; 3]| Route {
-        name: "",
-        namespace: SWARM.path(1),
-        addresses: vec![(Ipv4Addr::new(network[0], network[1], network[2], 2), HOST_PORT).into()],
-    };
-    let [a, b, c, _] = SWARM.address(2).octets();
-    let ways = [
-        route("overlay-between", &ours(1), &ours(2), SHOAL)?,
-        route("overlay-within", &ours(1), &format!("{}-b", ours(1)), SHOAL)?,
-        route("swarm-between", &theirs(1), &theirs(2), PEER)?,
-        route("swarm-within", &theirs(1), &format!("{}-b", theirs(1)), PEER)?,
-        Route { name: "wireguard-go", ..host(WIREGUARD) },
-        Route { name: "hosts", ..host([a, b, c]) },
+    let wireguard = route(if has_wireguard { "wireguard" } else { "wireguard-go" }, "shoal", ENCRYPTED, "n2")?;
+    let near = SocketAddr::from((Ipv4Addr::LOCALHOST, HOST_PORT));
+    let far = SocketAddr::new(wireguard.addresses[0].ip(), HOST_PORT);
+    let _proxies = [
+        Proxy::start_in(wireguard.namespace.as_deref(), near, &lab.node(1).dir(), &[far])?,
+        Proxy::start_in(Some(&find("shoal-encrypted-n2")?), far, &lab.node(2).dir(), &wireguard.addresses)?,
     ];
+    let first = lab.node(1);
+    let mut ways = vec![
+        Route { name: "published", namespace: first.namespace(), addresses: vec![(first.address(), HOST_PORT).into()] },
+        Route { name: "proxies", namespace: wireguard.namespace.clone(), addresses: vec![near] },
+        wireguard,
+        route("stream", "shoal", ENCRYPTED, "n3")?,
+        route("vxlan", "shoal", PLAIN, "n2")?,
+        route("swarm", "swarm", PLAIN, "n2")?,
+        route("within", "shoal", PLAIN, "n1-b")?,
+        route("swarm-within", "swarm", PLAIN, "n1-b")?,
+        Route { name: "hosts", namespace: SWARM.path(1), addresses: vec![(SWARM.address(2), HOST_PORT).into()] },
+    ];
+    ways.extend(has_wireguard.then(|| route("swarm-encrypted", "swarm", ENCRYPTED, "n2")).transpose()?);
+    ways.retain(|way| options.ways.as_ref().is_none_or(|pattern| pattern.is_match(way.name)));
+    ensure!(!ways.is_empty(), "no way matches --ways");
+    PacketPath::WireGuard.wait_for(first, 1)?;
+    PacketPath::Vxlan.wait_for(first, 2)?;
     wait_open(&ways)?;
+    let samples = options.samples.get();
     for kind in [Kind::Bulk, Kind::Kept, Kind::New] {
-        let rates = compare(&ways, kind)?;
-        let print = |whom: &str, way: usize, peer: Option<usize>| {
-            let name = format!("{}-{}", ways[way].name, kind.name());
-            printer.against(whom, &name, rates[way], kind.unit(), ROUNDS, peer.map(|peer| rates[peer]));
-        };
-        print("Swarm", 0, Some(2));
-        print("wireguard-go", 0, Some(4));
-        print("the hosts", 0, Some(5));
-        print("Swarm", 1, Some(3));
-        (2..ways.len()).for_each(|way| print("", way, None));
+        let measured = measure(&ways, kind, samples)?;
+        print(printer, &ways, kind.name(), kind.unit(), samples, |way| measured[way].rate);
+        if kind == Kind::Bulk {
+            print(printer, &ways, "cpu", "s/GB", samples, |way| measured[way].cpu_seconds * 1e3);
+        }
     }
     eprintln!("load average {}", load_average());
+    let has_changed = std::fs::read_to_string(first.log_path())?.contains("path is down");
+    ensure!(!has_changed, "a path went down during the run, so its figures include the stream");
     Ok(())
 }
 
-/// Starts two tasks on the first node and one on the second.
-fn serve(lab: &Lab) -> Result<()> {
-    let shoal = lab.node(1).shoal();
-    let [a, b, c] = SHOAL;
-    shoal.ok(&["network", "create", "-d", "overlay", "--subnet", &format!("{a}.{b}.{c}.0/24"), "bench"])?;
-    let place = format!("{VARIABLE}=shoal-{{{{.Node.Hostname}}}}");
-    let create = ["service", "create", "--network", "bench"];
-    shoal.ok(&[&create[..], &["--name", "each", "--mode", "global", "-e", &place, IMAGE]].concat())?;
-    let other = format!("{place}-b");
-    let on_first = ["--name", "other", "--constraint", "node.hostname==n1", "-e", &other, IMAGE];
-    shoal.ok(&[&create[..], &on_first].concat()).map(drop)
+/// Prints a figure of each way, once for each peer that was measured.
+fn print(printer: &Printer, ways: &[Route], figure: &str, unit: &str, samples: usize, value: impl Fn(usize) -> f64) {
+    for (index, way) in ways.iter().enumerate() {
+        let name = format!("{}-{figure}", way.name);
+        let peers = PEERS.iter().filter(|(of, _)| *of == way.name).flat_map(|(_, peers)| *peers);
+        let peers: Vec<usize> = peers.filter_map(|peer| ways.iter().position(|way| way.name == *peer)).collect();
+        if peers.is_empty() {
+            printer.figure(&name, value(index), unit, samples, None);
+        }
+        for peer in peers {
+            printer.against(ways[peer].name, &name, value(index), unit, samples, Some(value(peer)));
+        }
+    }
 }
 
-/// Joins two engines into a swarm and starts the same containers in an overlay network. Starts one more in the network
-/// of the second host.
-fn serve_in_swarm(hosts: &Hosts) -> Result<()> {
+/// Starts a task in each network on each node, a second one on the first node, and a published one on the second. The
+/// third node has no WireGuard.
+fn serve(lab: &Lab) -> Result<()> {
+    let shoal = lab.node(1).shoal();
+    // A machine that is busy with the load must not replace the tasks.
+    shoal.ok(&["swarm", "update", "--dispatcher-heartbeat", "20s"])?;
+    lab.node(3).stop()?;
+    lab.node(3).start_with(&["--wireguard-port=0".to_owned()])?;
+    let create = |name: &str, flags: &[&str]| {
+        shoal.ok(&[&["service", "create", "-d", "--name", name], flags, &[IMAGE]].concat()).map(drop)
+    };
+    for ((name, [a, b, c]), path) in [(PLAIN, PacketPath::Vxlan), (ENCRYPTED, PacketPath::WireGuard)] {
+        let subnet = format!("{a}.{b}.{c}.0/24");
+        shoal.ok(&[&["network", "create", "-d", "overlay", "--subnet", &subnet, name], path.flags()].concat())?;
+        let place = format!("{VARIABLE}=shoal-{name}-{{{{.Node.Hostname}}}}");
+        create(name, &["--network", name, "--mode", "global", "-e", &place])?;
+    }
+    let place = format!("{VARIABLE}=shoal-plain-n1-b");
+    create("other", &["--network", PLAIN.0, "--constraint", "node.hostname==n1", "-e", &place])?;
+    create("published", &["--constraint", "node.hostname==n2", "-p", &format!("{HOST_PORT}:80")])
+}
+
+/// Joins two engines into a swarm and starts the same containers in overlay networks. Starts one more in the network of
+/// the second host.
+fn serve_in_swarm(hosts: &Hosts, with_encryption: bool) -> Result<()> {
     let ask = |host, path: &str, body: &Value| call(&hosts.socket(host), "POST", path, body, START_WAIT);
     let own = |host| json!({"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": SWARM.address(host).to_string()});
     ask(1, "/swarm/init", &own(1))?;
@@ -105,14 +160,18 @@ fn serve_in_swarm(hosts: &Hosts) -> Result<()> {
     join["RemoteAddrs"] = json!([format!("{}:2377", SWARM.address(1))]);
     join["JoinToken"] = tokens["JoinTokens"]["Worker"].clone();
     ask(2, "/swarm/join", &join)?;
-    let [a, b, c] = PEER;
-    let addresses = json!({"Config": [{"Subnet": format!("{a}.{b}.{c}.0/24")}]});
-    let network = json!({"Name": "bench", "Driver": "overlay", "Attachable": true, "IPAM": addresses});
-    ask(1, "/networks/create", &network)?;
-    for (host, network, place) in [(1, "bench", "n1"), (1, "bench", "n1-b"), (2, "bench", "n2"), (2, "host", "n2-host")]
-    {
+    for ((name, [a, b, c]), options) in [(PLAIN, json!({})), (ENCRYPTED, json!({"encrypted": ""}))] {
+        let ipam = json!({"Config": [{"Subnet": format!("{a}.{b}.{c}.0/24")}]});
+        let network = json!({"Name": name, "Driver": "overlay", "Attachable": true, "IPAM": ipam, "Options": options});
+        ask(1, "/networks/create", &network)?;
+    }
+    let mut containers = vec![(1, PLAIN.0, "n1"), (1, PLAIN.0, "n1-b"), (2, PLAIN.0, "n2"), (2, "host", "n2")];
+    if with_encryption {
+        containers.extend([(1, ENCRYPTED.0, "n1"), (2, ENCRYPTED.0, "n2")]);
+    }
+    for (host, network, place) in containers {
         let port = if network == "host" { HOST_PORT } else { 80 };
-        let told = [format!("{VARIABLE}=swarm-{place}"), format!("PORT={port}")];
+        let told = [format!("{VARIABLE}=swarm-{network}-{place}"), format!("PORT={port}")];
         let container = json!({"Image": IMAGE, "Env": told, "HostConfig": {"NetworkMode": network}});
         let created = ask(host, "/containers/create", &container)?;
         ask(host, &format!("/containers/{}/start", text(&created, "Id")), &Value::Null)?;
@@ -120,15 +179,20 @@ fn serve_in_swarm(hosts: &Hosts) -> Result<()> {
     Ok(())
 }
 
-/// Waits until two containers run. Returns the way from one to the other.
-fn route(name: &'static str, from: &str, to: &str, network: [u8; 3]) -> Result<Route> {
-    let find = |place: &str| {
-        let told = format!("{VARIABLE}={place}");
-        let (namespace, _) = wait_for(&told, START_WAIT, || Ok(process::told(&told).map(process::network)))?;
-        Ok::<_, anyhow::Error>(namespace)
-    };
-    let address = address_within(&find(to)?, network)?;
-    Ok(Route { name, namespace: Some(find(from)?), addresses: vec![SocketAddr::new(address.into(), 80)] })
+/// Returns the way from a cluster's container on the first node to the one at the place `to`.
+fn route(name: &'static str, cluster: &str, (network, prefix): (&str, [u8; 3]), to: &str) -> Result<Route> {
+    let address = address_within(&find(&format!("{cluster}-{network}-{to}"))?, prefix)?;
+    Ok(Route {
+        name,
+        namespace: Some(find(&format!("{cluster}-{network}-n1"))?),
+        addresses: vec![(address, 80).into()],
+    })
+}
+
+/// Waits until a container runs. Returns its network namespace.
+fn find(place: &str) -> Result<PathBuf> {
+    let told = format!("{VARIABLE}={place}");
+    Ok(wait_for(&told, START_WAIT, || Ok(process::told(&told).map(process::network)))?.0)
 }
 
 fn address_within(namespace: &Path, network: [u8; 3]) -> Result<Ipv4Addr> {
@@ -138,71 +202,4 @@ fn address_within(namespace: &Path, network: [u8; 3]) -> Result<Ipv4Addr> {
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let mut addresses = text.split_whitespace().filter_map(|word| word.split_once('/')?.0.parse::<Ipv4Addr>().ok());
     addresses.find(|address| address.octets()[..3] == network).with_context(|| format!("no address in {text}"))
-}
-
-/// One end of a tunnel of `wireguard-go` between the hosts.
-struct Tunnel(Child);
-
-impl Tunnel {
-    fn start(host: usize) -> Result<Self> {
-        // A run that was killed leaves its socket, on which nobody answers.
-        let _ = std::fs::remove_file(socket(host));
-        let started = http::in_namespace(SWARM.path(host).as_deref(), || {
-            let mut command = Command::new("wireguard-go");
-            command.args(["--foreground", &interface(host)]).stdout(Stdio::null()).stderr(Stdio::null());
-            command
-                .spawn()
-                .context("failed to start wireguard-go: install the Debian packages wireguard-go, wireguard-tools")
-        })?;
-        Ok(Self(started))
-    }
-}
-
-impl Drop for Tunnel {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-/// Returns the socket at which `wireguard-go` takes its configuration.
-fn socket(host: usize) -> PathBuf {
-    PathBuf::from(format!("/var/run/wireguard/{}.sock", interface(host)))
-}
-
-fn interface(host: usize) -> String {
-    format!("bench{host}")
-}
-
-/// Configures both ends of the tunnel with addresses and each other's keys.
-fn connect_tunnels() -> Result<()> {
-    let keys = [wg(1, &["genkey"], "")?, wg(2, &["genkey"], "")?];
-    let [a, b, c] = WIREGUARD;
-    for (host, other) in [(1, 2), (2, 1)] {
-        let name = interface(host);
-        wait_for("wireguard-go listens", LIMIT, || Ok(socket(host).exists().then_some(())))?;
-        let peer = wg(other, &["pubkey"], &keys[other - 1])?;
-        let endpoint = format!("{}:51820", SWARM.address(other));
-        let set = ["set", &name, "listen-port", "51820", "private-key", "/dev/stdin", "peer", &peer];
-        wg(host, &[&set[..], &["endpoint", &endpoint, "allowed-ips", "0.0.0.0/0"]].concat(), &keys[host - 1])?;
-        for args in [format!("addr add {a}.{b}.{c}.{host}/24 dev {name}"), format!("link set {name} up")] {
-            run(host, "ip", &args.split(' ').collect::<Vec<_>>(), "")?;
-        }
-    }
-    Ok(())
-}
-
-fn wg(host: usize, args: &[&str], input: &str) -> Result<String> {
-    run(host, "wg", args, input)
-}
-
-fn run(host: usize, program: &str, args: &[&str], input: &str) -> Result<String> {
-    http::in_namespace(SWARM.path(host).as_deref(), || {
-        let mut command = Command::new(program);
-        let mut child = command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("run wg")?;
-        child.stdin.take().context("no input")?.write_all(input.as_bytes())?;
-        let output = child.wait_with_output()?;
-        ensure!(output.status.success(), "{program} {} failed", args.join(" "));
-        Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
-    })
 }

@@ -69,21 +69,44 @@ pub(crate) struct Route {
     pub(crate) addresses: Vec<SocketAddr>,
 }
 
+/// The medians of one way's measurements.
+pub(crate) struct Measured {
+    /// In [`Kind::unit`].
+    pub(crate) rate: f64,
+    /// Processor time of the whole machine for each megabyte or request, with that of clients and servers.
+    pub(crate) cpu_seconds: f64,
+}
+
 /// Measures all ways in turn. Returns the median rate of each.
 pub(crate) fn compare(ways: &[Route], kind: Kind) -> Result<Vec<f64>> {
-    let mut rates = vec![Vec::new(); ways.len()];
-    for round in 0..ROUNDS {
-        for turn in 0..ways.len() {
-            let way = &ways[(round + turn) % ways.len()];
-            let measured = rate(way, kind, WINDOW).with_context(|| format!("{} {}", way.name, kind.name()))?;
-            rates[(round + turn) % ways.len()].push(measured);
-        }
+    Ok(measure(ways, kind, ROUNDS)?.iter().map(|measured| measured.rate).collect())
+}
+
+/// Measures all ways in turn, so many times.
+pub(crate) fn measure(ways: &[Route], kind: Kind, rounds: usize) -> Result<Vec<Measured>> {
+    let mut samples = vec![(Vec::new(), Vec::new()); ways.len()];
+    for index in (0..rounds).flat_map(|round| (0..ways.len()).map(move |turn| (round + turn) % ways.len())) {
+        let way = &ways[index];
+        let start = Instant::now();
+        let busy = busy_seconds()?;
+        let measured = rate(way, kind, WINDOW).with_context(|| format!("{} {}", way.name, kind.name()))?;
+        samples[index].0.push(measured);
+        samples[index].1.push((busy_seconds()? - busy) / (measured * start.elapsed().as_secs_f64()));
     }
-    let middle = |mut rates: Vec<f64>| {
-        rates.sort_by(f64::total_cmp);
-        median(&rates)
+    let middle = |mut values: Vec<f64>| {
+        values.sort_by(f64::total_cmp);
+        median(&values)
     };
-    Ok(rates.into_iter().map(middle).collect())
+    Ok(samples.into_iter().map(|(rates, costs)| Measured { rate: middle(rates), cpu_seconds: middle(costs) }).collect())
+}
+
+/// Returns the time that all processors have spent in programs, the kernel and interrupts. Source: proc_stat(5).
+fn busy_seconds() -> Result<f64> {
+    const TICKS_PER_SECOND: f64 = 100.0;
+    let text = std::fs::read_to_string("/proc/stat")?;
+    let ticks: Vec<f64> = text.split_whitespace().skip(1).map_while(|word| word.parse().ok()).collect();
+    let [user, nice, system, _idle, _iowait, irq, softirq, ..] = ticks[..] else { bail!("failed to read /proc/stat") };
+    Ok((user + nice + system + irq + softirq) / TICKS_PER_SECOND)
 }
 
 /// Waits until requests succeed over each way.
@@ -110,7 +133,7 @@ fn rate(way: &Route, kind: Kind, window: Duration) -> Result<f64> {
                 http::enter(way.namespace.as_deref())?;
                 let mut kept = None;
                 while start.elapsed() < window {
-                    done.fetch_add(send_request(address, kind, &mut kept)?, Ordering::Relaxed);
+                    done.fetch_add(send_request(address, kind, &mut kept, start + window)?, Ordering::Relaxed);
                 }
                 Ok(())
             })
@@ -148,7 +171,7 @@ fn rate_of_wrk(way: &Route, window: Duration) -> Result<f64> {
 }
 
 /// Sends one request and reads its answer. Returns the size of a large answer in bytes, and 1 for a small one.
-fn send_request(address: SocketAddr, kind: Kind, kept: &mut Option<TcpStream>) -> Result<usize> {
+fn send_request(address: SocketAddr, kind: Kind, kept: &mut Option<TcpStream>, end: Instant) -> Result<usize> {
     let mut stream = match kept.take() {
         Some(stream) => stream,
         None => {
@@ -161,7 +184,7 @@ fn send_request(address: SocketAddr, kind: Kind, kept: &mut Option<TcpStream>) -
     let path = if kind == Kind::Bulk { format!("/bytes?n={BULK_BYTES}") } else { "/health".to_owned() };
     let connection = if kind == Kind::Bulk { "keep-alive" } else { "close" };
     stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: bench\r\nConnection: {connection}\r\n\r\n").as_bytes())?;
-    let body = read_answer(&mut stream)?;
+    let body = read_answer(&mut stream, end)?;
     if kind == Kind::Bulk {
         *kept = Some(stream);
         return Ok(body);
@@ -169,8 +192,8 @@ fn send_request(address: SocketAddr, kind: Kind, kept: &mut Option<TcpStream>) -
     Ok(1)
 }
 
-/// Reads one answer, whose status has to be 200. Returns the size of its body in bytes.
-fn read_answer(stream: &mut TcpStream) -> Result<usize> {
+/// Reads one answer, whose status has to be 200. Returns the bytes of its body that arrived before the deadline.
+fn read_answer(stream: &mut TcpStream, deadline: Instant) -> Result<usize> {
     let mut buffer = vec![0; 64 << 10];
     let mut filled = 0;
     let end = loop {
@@ -187,10 +210,10 @@ fn read_answer(stream: &mut TcpStream) -> Result<usize> {
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).context("no length")?;
     let length: usize = length.trim().parse()?;
     let mut left = length.checked_sub(filled - end).context("more than was announced")?;
-    while left > 0 {
+    while left > 0 && Instant::now() < deadline {
         let read = stream.read(&mut buffer)?;
         ensure!(read > 0, "the connection ended");
         left = left.checked_sub(read).context("more than was announced")?;
     }
-    Ok(length)
+    Ok(length - left)
 }

@@ -1,8 +1,8 @@
 //! The state of the cluster as the daemon reports it. Source: shoal's own API, `GET /shoal/status`.
 
 use serde::Deserialize;
-use shoal_protocol::http::RouteStatus;
 use shoal_protocol::docker_api::StandbyStatus;
+use shoal_protocol::http::RouteStatus;
 
 /// The answer to `GET /shoal/status`.
 #[derive(Debug, Default, Deserialize)]

@@ -96,7 +96,7 @@ impl Key {
     pub const LEVEL: Key = Key::Other { tag: 1, about: 0, part: 0 };
 
     /// The alerts that were sent ([`crate::value::Alerts`]).
-    pub const ALERTS: Key = Key::Other { tag: 7, about: 0, part: 0 };
+    pub const ALERTS: Key = Key::Other { tag: 5, about: 0, part: 0 };
 
     /// Returns the key of a template that tasks of a service share. `hash` is that of its JSON: see
     /// [`crate::value::TemplateRef`].

@@ -480,10 +480,10 @@ impl NodeStatus {
 
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     fn trailing_zero_fields(&self) -> usize {
-        let unset =
-            [
+        let unset = [
             self.path_obstacles.is_empty(),
-            self.standby.is_empty(), self.strays.is_empty(),
+            self.standby.is_empty(),
+            self.strays.is_empty(),
             self.quorum_since == WallTime(0),
             self.ranges.is_empty(),
         ];

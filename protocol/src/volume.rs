@@ -10,7 +10,7 @@ use crate::record::Key;
 use crate::time::WallTime;
 
 /// The tag of [`Key::Other`] for a [`VolumeRecord`].
-pub const VOLUME_TAG: u8 = 3;
+pub const VOLUME_TAG: u8 = 4;
 
 /// Upper bound on the volumes of a cluster that have a standby. A node's status has room for a report on each.
 pub const STANDBY_VOLUMES_MAX: usize = 256;

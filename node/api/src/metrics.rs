@@ -26,8 +26,8 @@ use crate::system::info;
 use crate::{Api, ApiError};
 
 mod docker_compat;
-mod standby;
 mod services;
+mod standby;
 mod tasks;
 
 /// Timeout for the container counts from the engine or the disk. After it, a scrape gets the previous values.
@@ -119,7 +119,9 @@ impl Metrics {
             tasks,
             leases_held,
             quarantined,
-            quorum, expiry, services,
+            quorum,
+            expiry,
+            services,
             usage,
             standby,
             docker_compat,

@@ -8,7 +8,6 @@ use async_trait::async_trait;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
-use shoal_control::overlay::paths;
 use shoal_api::snapshot::source::Source;
 use shoal_api::snapshot::status::{LeaseFacts, LinkFacts, NodeFacts, StatusFacts};
 use shoal_api::{
@@ -27,9 +26,7 @@ use shoal_control::core::standby::with_facts;
 use shoal_control::core::{Control, Event};
 use shoal_control::findings::Findings;
 use shoal_control::http;
-use shoal_control::findings::Findings;
-use shoal_control::findings::Findings;
-use shoal_control::findings::Findings;
+use shoal_control::overlay::paths;
 use shoal_control::renewal::Validity;
 use shoal_control::standby::promotion::PlannedPromotion;
 use shoal_control::standby::{Facts, health, promotion};

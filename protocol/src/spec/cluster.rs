@@ -4,9 +4,6 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
-use std::time::Duration;
-use std::ops::RangeInclusive;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -191,12 +188,6 @@ impl ClusterSpec {
         named.chain(eab.filter(|(_, name)| !name.is_empty()))
     }
 
-    /// Returns the names of the secrets that settings refer to, each after the flag that sets it.
-    pub fn secrets(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        let named = [("--alert-webhook", &self.alert_webhook), ("--alert-heartbeat", &self.alert_heartbeat)];
-        named.into_iter().filter_map(|(flag, name)| Some((flag, name.as_deref()?)))
-    }
-
     /// Refuses settings that have no effect here but that users would rely on.
     pub fn check(&self) -> Result<(), SpecError> {
         if !["", NAME].contains(&self.name.as_str()) {
@@ -212,9 +203,6 @@ impl ClusterSpec {
             return invalid("--alert-delay has to be between 1s and 24h");
         }
         self.http.iter().try_for_each(HttpSettings::check).map_err(SpecError::Invalid)?;
-        if self.alert_delay != 0 && !ALERT_DELAYS.contains(&Duration::from_nanos(self.alert_delay)) {
-            return invalid("--alert-delay has to be between 1s and 24h");
-        }
         let ca = &self.ca_config;
         for (is_given, what) in [
             (ca.external_cas.is_set, "an external CA (--external-ca) is"),

@@ -68,6 +68,8 @@ struct Args {
     down: bool,
     #[command(flatten)]
     links: links::Options,
+    #[command(flatten)]
+    networks: networks::Options,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -110,7 +112,7 @@ enum Name {
     Ingress,
     /// HTTPS for a name: requests, latency, handshakes and memory, compared with Caddy, Traefik, nginx and HAProxy
     Https,
-    /// Throughput between tasks in an overlay network, compared with Docker Swarm and wireguard-go
+    /// Throughput between tasks on each path of an overlay network, compared with Docker Swarm
     Networks,
     /// False alarms, failover and throughput on far, lossy and narrow links and behind NAT, compared with VXLAN
     Links,
@@ -259,7 +261,7 @@ fn run(args: &Args) -> Result<()> {
             Name::FalseAlarmsPause => alarms::false_alarms(&printer, &lab, Disturbance::Pause, args.duration)?,
             Name::Https => https::https(&printer, &lab, args.rounds)?,
             Name::Ingress => ingress::ingress(&printer, &lab)?,
-            Name::Networks => networks::networks(&printer, &lab)?,
+            Name::Networks => networks::networks(&printer, &lab, &args.networks)?,
             Name::Links => links::links(&printer, &lab, &args.links)?,
             Name::Database => database::database(&printer, &lab, args.swarm > 0)?,
             Name::Standby => standby::standby(&printer, &lab)?,

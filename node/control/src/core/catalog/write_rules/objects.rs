@@ -224,11 +224,6 @@ pub(super) fn remove(kind: Kind, id: ObjectId, store: &Store) -> Result<PlannedW
     if let Some((flag, _)) = settings.secrets().find(|(_, used)| *used == name) {
         return Err(WriteError::Invalid(format!("secret '{name}' is in use by the cluster's setting {flag}")));
     }
-    let name = store.object(kind, id).map_or_else(|| id.to_string(), |object| object.name.clone());
-    let settings = store.cluster().filter(|_| kind == Kind::Secret).map(ClusterObject::shown).unwrap_or_default();
-    if let Some((flag, _)) = settings.secrets().find(|(_, used)| *used == name) {
-        return Err(WriteError::Invalid(format!("secret '{name}' is in use by the cluster's setting {flag}")));
-    }
     let is_for_tls = |spec: &ServiceSpec| kind == Kind::Secret && labels::secrets(&spec.labels).any(|it| it == name);
     let users = store.services().filter(|(_, _, spec)| uses(spec, kind, id) || is_for_tls(spec));
     let users: Vec<&str> = users.map(|(_, _, spec)| spec.name.as_str()).collect();

@@ -5,9 +5,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use shoal_tests::lab::{Driver, Link, Nat};
 use shoal_tests::traffic::Transfer;
+use shoal_tests::wait::wait_until;
 use shoal_tests::wan::{Bulk, Harm, LEASES_EXPIRED, Testbed};
 
-use crate::{check, cluster};
+use crate::{WAIT, check, cluster};
 
 /// Time for which an uplink is filled: several terms of a lease.
 const FILL: Duration = Duration::from_secs(10);
@@ -41,7 +42,7 @@ fn many_downloads_on_a_narrow_uplink_cost_no_lease() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn a_filled_uplink_costs_a_worker_behind_nat_no_task() -> Result<()> {
-    with_worker_behind_nat(|testbed| fill(&testbed))
+    with_worker_behind_nat(far_link(), |testbed| fill(&testbed))
 }
 
 #[test]
@@ -53,7 +54,21 @@ fn a_far_manager_outlasts_outages_and_is_replaced_when_it_is_gone() -> Result<()
 #[test]
 #[ignore = "needs root"]
 fn a_worker_behind_nat_outlasts_outages_and_is_replaced_when_it_is_gone() -> Result<()> {
-    with_worker_behind_nat(interrupt_and_lose)
+    with_worker_behind_nat(far_link(), interrupt_and_lose)
+}
+
+/// The worker can dial its manager, and so takes the path for a steady LAN.
+#[test]
+#[ignore = "needs root"]
+fn a_worker_behind_a_nearby_nat_keeps_its_connections_in_an_outage() -> Result<()> {
+    with_worker_behind_nat(Link::default(), |testbed| {
+        wait_until("the manager has found that it cannot dial", WAIT, || {
+            Ok(testbed.near.shoal().ok(&["node", "inspect", "--pretty", "n2"])?.contains("Patience:\t\t15s"))
+        })?;
+        let harm = testbed.observe(|| testbed.far.interrupt(Duration::from_secs(6)))?;
+        ensure!(harm == Harm::default(), "{harm:?}");
+        Ok(())
+    })
 }
 
 fn fill(testbed: &Testbed<'_>) -> Result<()> {
@@ -82,12 +97,12 @@ fn with_far_manager(link: Link, test: impl FnOnce(Testbed<'_>) -> Result<()>) ->
     check(&lab, Testbed::between(lab.node(2), lab.node(1), &[]).and_then(test))
 }
 
-fn with_worker_behind_nat(test: impl FnOnce(Testbed<'_>) -> Result<()>) -> Result<()> {
+fn with_worker_behind_nat(link: Link, test: impl FnOnce(Testbed<'_>) -> Result<()>) -> Result<()> {
     let lab = cluster(2, Driver::Embedded, |config| {
         config.managers = 1;
         config.nat = [(2, Nat::Masquerade)].into();
     })?;
-    lab.node(2).set_link(far_link())?;
+    lab.node(2).set_link(link)?;
     lab.form()?;
     lab.load_image()?;
     check(&lab, Testbed::deploy(&lab, &[]).and_then(test))

@@ -37,7 +37,7 @@ BESIDE_ENGINE='test(/^embedded::(names|firewalls)::/)'
 SEARCHES='test(/each_rule_is_needed|without_a_restarted_voters_wait/)'
 PURE='package(/^shoal-(protocol|control|identity|sim)$/)'
 # Tests that take several seconds each. They are not ignored, so plain Cargo runs them, but 'scripts/test quick' does not.
-SLOW='(package(shoal-sim) & test(/^(clocks|recovery|stars|storms|updates|writes)::/))
+SLOW='(package(shoal-sim) & test(/^(acme|clocks|recovery|stars|storms|updates|writes)::/))
   | test(/::(model|laws|faulty_disk|hostile|throughput)::|^moves::tests::|^tests::clock_skew::/)
   | test(/whatever_goes_wrong|addresses_spread_to_all_nodes|a_silent_peer_is_down|one_budget_limits_all/)'
 DATABASES=(databases postgresql-15 postgresql-client-15 redis-server redis-tools)
@@ -140,6 +140,20 @@ part containers 12 'real clusters: exec, attach, logs, events, docker run, and w
 claims_modules attach container_ops events exec leftovers logs noisy_neighbour short_names standalone top
 run_containers() {
   need docker docker.io
+  run_cluster
+}
+
+part https 12 'real clusters: HTTP routes with real clients, and certificates from pebble' \
+  node/proxy node/src/{certificates,ingress,runtime/https} {node/control,protocol}/src/http tests/front_door
+claims_modules front_door
+run_https() {
+  need curl curl
+  need h2load nghttp2-client
+  need haproxy haproxy
+  need openssl openssl
+  need pebble pebble
+  /usr/bin/python3 -c 'import websockets' 2>/dev/null || install_package "Python's websockets" python3-websockets
+  /usr/bin/python3 -c 'import grpc' 2>/dev/null || install_package "Python's gRPC" python3-grpcio
   run_cluster
 }
 

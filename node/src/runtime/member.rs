@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use shoal_control::core::{Action, Control, Event, PersistBatch, RequestId, TelemetryBatch};
+use shoal_control::core::{Action, Control, Event, Notice, PersistBatch, RequestId, TelemetryBatch};
 use shoal_control::dialer::HANDSHAKE_TIMEOUT;
 use shoal_control::discovery;
 use shoal_control::drain::{DrainOutcome, DrainRequest};
@@ -187,7 +187,12 @@ impl Member {
         let took = started.elapsed();
         let TelemetryBatch { notices, counts, changes } = self.control.take_telemetry();
         self.telemetry.record_event(counts, took);
-        notices.into_iter().for_each(|notice| self.telemetry.record_notice(notice));
+        for notice in notices {
+            if let Notice::Health { node, .. } = notice {
+                self.update_patience(node);
+            }
+            self.telemetry.record_notice(notice);
+        }
         if !changes.is_empty() {
             self.shells.changed.send_replace(());
             self.publisher.publish(&self.control, &changes, clock::now().wall);

@@ -26,6 +26,8 @@ pub(super) struct Path {
     round_trip: Option<Duration>,
     /// True if a dial of this node has ever succeeded.
     was_dialled: bool,
+    /// True if the node has ever dialled this one.
+    has_dialled: bool,
     is_relayed: bool,
     /// Number of measurements that were started since a dial last succeeded.
     unanswered: u32,
@@ -62,7 +64,13 @@ impl Path {
         self.is_relayed
     }
 
+    /// Returns true if only this node's dials have succeeded, as when it is behind NAT itself.
+    pub(super) fn is_outbound_only(&self) -> bool {
+        self.was_dialled && !self.has_dialled
+    }
+
     pub(super) fn record_sample(&mut self, sample: PathSample) {
+        self.has_dialled |= !sample.is_outbound && !sample.is_relayed;
         self.round_trip = Some(sample.round_trip);
         self.contradictions = [None; 2];
         self.is_relayed = sample.is_relayed;

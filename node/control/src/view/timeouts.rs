@@ -26,6 +26,17 @@ impl View {
         self.grace_period(node, now).max(SILENCE_MAX)
     }
 
+    /// Returns for how long a silent link to a node stays open. A node that cannot dial this one is patient with it
+    /// even on a LAN, which saves the link's tunnels only if this end waits, too.
+    pub fn link_timeout(&self, node: NodeId, now: Time) -> Duration {
+        let is_outbound_only = self.paths.get(&node).is_some_and(Path::is_outbound_only);
+        if is_outbound_only && self.heartbeat.is_zero() && !self.health(node).is_gone() {
+            HEARTBEAT_DEFAULT * HEARTBEATS_MISSED_MAX
+        } else {
+            self.patience(node, now)
+        }
+    }
+
     /// Returns whether a node is heard on a path on which an unanswered probe proves little.
     pub fn vouches_for(&self, node: NodeId, now: Time) -> bool {
         let is_heard = self.peers.get(&node).is_some_and(|peer| now.since(peer.last_seen) <= SILENCE_MAX);

@@ -98,9 +98,9 @@ impl Member {
         self.handle(Event::Message { from, message });
     }
 
-    /// Keeps a silent link open for as long as the failure detector waits for its node.
-    fn update_patience(&self, node: NodeId) {
-        self.transport.set_patience(node, self.control.nodes().patience(node, clock::now().time));
+    /// Keeps a silent link open for as long as the failure detector at either end waits.
+    pub(super) fn update_patience(&self, node: NodeId) {
+        self.transport.set_patience(node, self.control.nodes().link_timeout(node, clock::now().time));
     }
 
     /// Serves this node's API to another node over one connection.

@@ -133,6 +133,11 @@ impl Nodes {
         self.view.patience(node, now)
     }
 
+    /// Returns for how long a silent link to a node stays open.
+    pub fn link_timeout(&self, node: NodeId, now: Time) -> Duration {
+        self.view.link_timeout(node, now)
+    }
+
     /// Passes the cluster's heartbeat period to the view.
     pub(crate) fn update_heartbeat(&mut self, store: &Store, now: Time) {
         let period = store.cluster().and_then(|cluster| cluster.shown().dispatcher.chosen_period());

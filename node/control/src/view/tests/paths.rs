@@ -115,6 +115,18 @@ fn a_router_that_has_always_refused_proves_nothing() {
 }
 
 #[test]
+fn a_node_that_is_never_dialled_keeps_a_silent_link_until_its_verdict() {
+    let seconds = |judge: &Judge| judge.view.link_timeout(NODE, Time(judge.now)).as_secs();
+    assert_eq!([LAN, NAT].map(|path| seconds(&Judge::new(path))), [1, 15]);
+    let mut judge = Judge { view: view(0), now: 0, measurements: 0 };
+    judge.measure(LAN, true);
+    judge.hear(LAN, 10_000);
+    assert_eq!(seconds(&judge), 15);
+    assert_eq!(judge.verdict(Silent, 60_000), Some(1));
+    assert_eq!(seconds(&judge), 1);
+}
+
+#[test]
 fn a_path_that_changes_is_measured_again() {
     for (before, after, for_ms, want_s) in
         [(LAN, FAR, 1200, 15), (BUSY, FAR, 1200, 15), (FAR, LAN, 1200, 1), (NAT, LAN, 10_000, 1)]

@@ -443,7 +443,9 @@ impl ShoalBackend for NodeBackend {
     }
 
     async fn links(&self) -> Result<Vec<PeerLink>, ApiError> {
-        Ok(self.event_loop.read_member(|member| Ok(member.links.table.own())).await?)
+        let overlay = self.shells().await?.overlay;
+        let links = self.event_loop.read_member(|member| Ok(member.links.table.own())).await?;
+        Ok(links.into_iter().map(|link| PeerLink { overlay: overlay.packet_path(link.id), ..link }).collect())
     }
 
     async fn check_networks(&self, service: Option<String>) -> Result<Vec<TaskReachability>, ApiError> {

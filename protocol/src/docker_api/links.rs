@@ -41,6 +41,9 @@ pub struct PeerLink {
     pub loss: Option<f64>,
     /// Size of the largest IP packet that is known to pass, if larger ones vanish without an ICMP error.
     pub packet_bytes_max: Option<u16>,
+    /// The paths of containers' packets, such as `wireguard`; empty without a shared network, and in nodes' reports.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub overlay: String,
 }
 
 /// How one node reaches another.

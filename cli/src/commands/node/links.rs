@@ -30,10 +30,11 @@ struct Row {
     address: String,
     round_trip: String,
     loss: String,
+    overlay: String,
 }
 
 const LISTING: Listing = Listing {
-    table: r"{{.From}}\t{{.To}}\t{{.Path}}\t{{.Address}}\t{{.RoundTrip}}\t{{.Loss}}",
+    table: r"{{.From}}\t{{.To}}\t{{.Path}}\t{{.Address}}\t{{.RoundTrip}}\t{{.Loss}}\t{{.Overlay}}",
     headings: &[
         ("From", "FROM"),
         ("To", "TO"),
@@ -41,6 +42,7 @@ const LISTING: Listing = Listing {
         ("Address", "ADDRESS"),
         ("RoundTrip", "ROUND TRIP"),
         ("Loss", "LOSS"),
+        ("Overlay", "OVERLAY"),
     ],
 };
 
@@ -66,6 +68,7 @@ fn rows(nodes: &[NodeLinks]) -> Vec<Row> {
             address: link.address.map(|address| address.to_string()).unwrap_or_default(),
             round_trip: link.round_trip_ms.map(|round_trip| format!("{round_trip:.1} ms")).unwrap_or_default(),
             loss: link.loss.map(|loss| format!("{:.1}%", loss * 100.0)).unwrap_or_default(),
+            overlay: link.overlay.clone(),
         }
     };
     let mut rows: Vec<Row> = nodes.iter().flat_map(|node| node.links.iter().map(|link| row(node.id, link))).collect();

@@ -117,6 +117,7 @@ impl Peer {
             round_trip_ms: self.round_trip_ms(),
             loss: (self.path() == LinkPath::Direct).then_some(loss),
             packet_bytes_max: self.black_hole,
+            overlay: String::new(),
         }
     }
 

@@ -74,7 +74,11 @@ fn a_wrong_record_or_a_closed_port_is_named_and_the_route_mends_itself() -> Resu
     with_pebble(3, json!({}), |ca| {
         let node = ca.site.lab.node(3);
         let address = node.address().to_string();
-        let nft = |line| http::in_namespace(node.namespace().as_deref(), || shoal_tests::shoal::run(ca.site.command("nft", line), WAIT)?.success());
+        let nft = |line| {
+            http::in_namespace(node.namespace().as_deref(), || {
+                shoal_tests::shoal::run(ca.site.command("nft", line), WAIT)?.success()
+            })
+        };
         nft("table inet closed { chain input { type filter hook input priority 0; tcp dport 80 reject; }; }")?;
         ca.resolve(&[])?;
         ca.deploy("")?;
@@ -103,7 +107,9 @@ fn a_wrong_record_or_a_closed_port_is_named_and_the_route_mends_itself() -> Resu
 fn a_wildcard_from_a_secret_is_checked_at_deploy_and_replaced_by_editing_its_file() -> Result<()> {
     with_pebble(1, json!({}), |ca| {
         let site = ca.site;
-        let openssl = |line: &str| site.run(site.command("openssl", &format!("req -x509 -noenc -newkey rsa:2048 {line}")))?.success();
+        let openssl = |line: &str| {
+            site.run(site.command("openssl", &format!("req -x509 -noenc -newkey rsa:2048 {line}")))?.success()
+        };
         openssl("-subj /O=Origin -keyout origin.key -out origin.pem")?;
         let labels = json!({"shoal.http.80": "www.test,*.www.test", "shoal.http.80.tls": "secret:site"});
         let stack = json!({"services": {"www": {"image": IMAGE, "deploy": {"labels": labels}}},
@@ -112,7 +118,8 @@ fn a_wildcard_from_a_secret_is_checked_at_deploy_and_replaced_by_editing_its_fil
         // As with Cloudflare's origin certificates, the secret has no chain and no node knows the root.
         let deploy = |names: &str, key: &str| {
             let signed = "-CA origin.pem -CAkey origin.key -addext basicConstraints=CA:FALSE";
-            let certificate = openssl(&format!("-subj /O=Site -keyout site.key {signed} -addext subjectAltName={names}"))?;
+            let certificate =
+                openssl(&format!("-subj /O=Site -keyout site.key {signed} -addext subjectAltName={names}"))?;
             fs::write(site.file("site.pem"), certificate + &fs::read_to_string(site.file(key))?)?;
             ca.shoal(&format!("stack deploy -c {} app", site.file("stack.yml").display()))
         };
@@ -146,7 +153,8 @@ fn the_private_ca_outlives_the_clusters_keys_and_only_front_doors_keep_site_keys
         ca.shoal("route renew --new-root")?;
         trust_private_root(ca, &root)?;
         ca.wait_served_by("root.pem", &second)?;
-        let is_closed = |node| Site { node, ..site }.curl("", "http://www.test").is_err() && key_mode(ca, node).is_none();
+        let is_closed =
+            |node| Site { node, ..site }.curl("", "http://www.test").is_err() && key_mode(ca, node).is_none();
         ca.shoal("node update --label-add shoal.front-door=true n2")?;
         wait_until("only node 2 is a front door", WAIT, || Ok(is_closed(1) && is_closed(3)))?;
         Site { node: 2, ..site }.expect_soon("", "/", "HTTP/2 200")?;

@@ -22,7 +22,11 @@ pub(super) struct Pebble<'a> {
 }
 
 /// Runs a test on three nodes. `config` has further settings of pebble.
-pub(super) fn with_pebble(managers: usize, config: Value, test: impl FnOnce(&mut Pebble<'_>) -> Result<()>) -> Result<()> {
+pub(super) fn with_pebble(
+    managers: usize,
+    config: Value,
+    test: impl FnOnce(&mut Pebble<'_>) -> Result<()>,
+) -> Result<()> {
     let lab = cluster(3, Driver::Embedded, |config| config.managers = managers)?;
     let site = Site { lab: &lab, name: "www", node: 3 };
     // The test has mounts of its own, which its daemons inherit.
@@ -70,7 +74,9 @@ impl<'a> Pebble<'a> {
 
     /// Creates the site's service on node 3.
     pub(super) fn deploy(&self, options: &str) -> Result<String> {
-        self.shoal(&format!("service create -d --name www --constraint node.hostname==n3 --http www.test:80{options} {IMAGE}"))
+        self.shoal(&format!(
+            "service create -d --name www --constraint node.hostname==n3 --http www.test:80{options} {IMAGE}"
+        ))
     }
 
     /// Replaces the A and AAAA records of the site.
@@ -100,7 +106,8 @@ impl<'a> Pebble<'a> {
 
     pub(super) fn wait_served_by(&self, root: &str, former: &str) -> Result<String> {
         let serial_at = |node| -> Result<String> {
-            let output = Site { node, ..self.site }.curl(&format!("--cacert {root} -w %{{certs}}"), "/.well-known/shoal/health")?;
+            let output = Site { node, ..self.site }
+                .curl(&format!("--cacert {root} -w %{{certs}}"), "/.well-known/shoal/health")?;
             let serial = output.lines().find_map(|line| line.strip_prefix("Serial Number:"));
             Ok(serial.context("curl shows no certificate")?.replace(':', ""))
         };

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use shoal_protocol::http::RouteOptions;
 use shoal_protocol::http::labels::{self, PREFIX};
+use shoal_protocol::http::{RouteOptions, TlsMode};
 
 use crate::error::CliError;
 
@@ -21,7 +21,7 @@ impl FromStr for HttpFlag {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut parts = text.split(',');
-        let route = parts.next().and_then(|route| route.rsplit_once(':'));
+        let route = parts.next().filter(|route| !route.contains("://")).and_then(|route| route.rsplit_once(':'));
         let (name, port) = route.ok_or("expected one name and the container's port, such as example.com:3000")?;
         let option = |part: &str| {
             let (option, value) = part.split_once('=').unwrap_or((part, ""));
@@ -64,7 +64,16 @@ pub(crate) fn change(all: &mut BTreeMap<String, String>, gone: &[String], new: &
         let is_new_port = routes.iter().all(|(_, used)| *used != port);
         let former = routes.extract_if(.., |(name, _)| *name == flag.name).next();
         let inherited = former.filter(|_| is_new_port).and_then(|(_, port)| options.get(&port).cloned());
-        options.entry(port.clone()).or_insert(inherited.unwrap_or_default()).extend(flag.options.clone());
+        let of_port = options.entry(port.clone()).or_insert(inherited.unwrap_or_default());
+        let tls_before = tls_of(of_port);
+        of_port.extend(flag.options.clone());
+        let unnamed = routes.iter().find(|(name, used)| *used == port && new.iter().all(|flag| flag.name != *name));
+        if let Some((name, _)) = unnamed.filter(|_| tls_of(of_port) != tls_before) {
+            return Err(CliError::Failed(format!(
+                "that would change tls for {name} too, which has the same port; to change all its names, use \
+                 --label-add {PREFIX}{port}.tls=VALUE"
+            )));
+        }
         for (option, value) in &flag.options {
             if given.insert((flag.port, option), value).is_some_and(|other| other != value) {
                 return Err(CliError::Misused(format!("all routes to port {port} share {option}; give it one value")));
@@ -80,9 +89,20 @@ pub(crate) fn change(all: &mut BTreeMap<String, String>, gone: &[String], new: &
     Ok(())
 }
 
+fn tls_of(options: &BTreeMap<String, String>) -> TlsMode {
+    options.get("tls").and_then(|tls| tls.parse().ok()).unwrap_or_default()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_name_does_not_change_the_tls_of_others() {
+        let mut all = BTreeMap::from([(format!("{PREFIX}80"), "a.test".to_owned())]);
+        let error = change(&mut all, &[], &["b.test:80,tls=off".parse().unwrap()]).unwrap_err();
+        assert!(error.to_string().contains("would change tls for a.test too"), "{error}");
+    }
 
     #[test]
     fn flags_edit_the_labels_of_routes() {

@@ -25,6 +25,8 @@ pub(super) async fn run(host: &str, thumbprint: &str) -> Result<(), Unreachable>
     let Ok(Ok(addresses)) = timeout(TIMEOUT, lookup_host((host, HTTP_PORT))).await else {
         return Err(Unreachable::Unresolved);
     };
+    // /etc/hosts gives a machine's own name a loopback address, which says nothing about DNS.
+    let addresses = addresses.filter(|address| !address.ip().is_loopback());
     let checks = BTreeSet::from_iter(addresses).into_iter().take(ADDRESSES_MAX).map(|address| async move {
         let fetched = timeout(TIMEOUT, fetch(address, host, thumbprint)).await;
         fetched

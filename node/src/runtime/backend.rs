@@ -405,12 +405,7 @@ impl ShoalBackend for NodeBackend {
     }
 
     async fn renew_certificates(&self, request: RenewRequest) -> Result<(), ApiError> {
-        if let Some(write) =
-            self.read_control(move |control, _| http::maintenance::renew(&request, control.store())).await??
-        {
-            self.write(write).await?;
-        }
-        Ok(())
+        Ok(super::https::renew(&self.event_loop, &request).await?)
     }
 
     async fn recover(&self) -> Result<Vec<String>, ApiError> {

@@ -2,9 +2,10 @@
 //! the holder of the catalog lease, and one that gets this node's keys.
 
 use shoal_control::core::AccessError;
+use shoal_control::http::maintenance;
 use shoal_control::http::table::authorize_key;
 use shoal_identity::Purpose;
-use shoal_protocol::http::{HttpRoute, TlsMode};
+use shoal_protocol::http::{HttpRoute, RenewRequest, TlsMode};
 use shoal_protocol::object::Sealed;
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, Kind, NodeId, ObjectId};
@@ -19,6 +20,9 @@ use crate::config::Config;
 
 mod issuance;
 mod site_keys;
+
+/// Upper bound on the attempts at a user's renewal. The user gets the error then.
+const RENEW_ATTEMPTS_MAX: usize = 5;
 
 /// Starts the tasks. They end with the membership.
 pub(super) fn spawn(member: &Member, event_loop: &LoopHandle, config: &Config) {
@@ -57,11 +61,26 @@ pub(super) async fn check_secrets(event_loop: &LoopHandle, routes: &[HttpRoute])
     Ok(())
 }
 
+/// Makes keys due. The holder of the lease may be writing the same records, so a lost race is tried again.
+pub(super) async fn renew(event_loop: &LoopHandle, request: &RenewRequest) -> Result<(), WriteError> {
+    for _ in 0..RENEW_ATTEMPTS_MAX {
+        let request = request.clone();
+        let planned = event_loop.read_member(move |member| maintenance::renew(&request, member.control.store()));
+        let Some(write) = planned.await? else { return Ok(()) };
+        match event_loop.call_member(|member, reply| member.write(write, reply)).await {
+            Err(WriteError::OutOfSequence) => {}
+            result => return result.map(drop),
+        }
+    }
+    Err(WriteError::OutOfSequence)
+}
+
 impl Member {
     /// Returns a site's chain and private key if the node may have them. The caller has authenticated `node`.
     pub(super) fn site_key_for(&self, node: NodeId, site: Key, id: u128) -> Result<Zeroizing<Vec<u8>>, AccessError> {
         let keyring = self.keyring().map_err(|error| AccessError::NotYet(error.to_string()))?;
-        let certificate = authorize_key(self.control.store(), node, site, id).map_err(AccessError::NotYet)?;
+        let table = self.ingress.http_tables().borrow().clone();
+        let certificate = authorize_key(self.control.store(), &table, node, site, id).map_err(AccessError::NotYet)?;
         let key = keyring.open(Purpose::Tls(site), &certificate.key);
         let key = key.map_err(|error| AccessError::NotYet(error.to_string()))?;
         Ok(Zeroizing::new([certificate.chain.as_bytes(), &key].concat()))

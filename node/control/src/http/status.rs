@@ -135,8 +135,9 @@ fn order_problem(site: &Site, directory: &str, usage: &Usage<'_>, store: &Store,
     if !account.unreachable.is_empty() {
         return Some(account.unreachable.clone());
     }
-    if let Some((_, diagnosis)) = &site.unreachable {
-        // Behind NAT the self-check always fails, and only the CA's answer tells the real cause.
+    // Behind NAT the self-check always fails. So a renewal is no problem until the CA has failed too.
+    let is_confirmed = site.certificate.is_none() || site.backoff.failures > 0;
+    if let Some((_, diagnosis)) = site.unreachable.as_ref().filter(|_| is_confirmed) {
         let error = &site.backoff.error;
         return Some(if error.is_empty() { diagnosis.clone() } else { format!("{diagnosis} ({error})") });
     }

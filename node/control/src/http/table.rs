@@ -76,13 +76,20 @@ pub fn http_table(store: &Store, me: NodeId, health: impl Fn(NodeId) -> Health) 
     HttpTable { routes, ports, keys, challenges, settings: declared.settings }
 }
 
-/// Returns a certificate if `node` may have its private key. Only front doors get keys, and only those of sites. The
-/// caller has to know `node` from an authenticated connection.
-pub fn authorize_key(store: &Store, node: NodeId, site: Key, id: u128) -> Result<&Certificate, String> {
+/// Returns a certificate if `node` may have its private key. Only front doors get keys, and only those of sites
+/// with a route in `table`. The caller has to know `node` from an authenticated connection.
+pub fn authorize_key<'a>(
+    store: &'a Store,
+    table: &HttpTable,
+    node: NodeId,
+    site: Key,
+    id: u128,
+) -> Result<&'a Certificate, String> {
     if !front_doors(store).contains(&node) {
         return Err(format!("node {} is no front door", store.hostname_or_id(node)));
     }
-    let certificate = store.site(site).and_then(|site| site.certificate.as_ref()).filter(|it| it.id == id);
+    let site = store.site(site).filter(|site| table.routes.binary_search_by(|(it, _)| it.host.cmp(&site.host)).is_ok());
+    let certificate = site.and_then(|site| site.certificate.as_ref()).filter(|it| it.id == id);
     certificate.ok_or_else(|| "the certificate has not arrived yet, or was replaced".to_owned())
 }
 

@@ -7,7 +7,7 @@ use shoal_control::http::acme::{Acme, Call, Failure, Operation, Reply, Step};
 use shoal_control::http::maintenance::{self, Work};
 use shoal_identity::Purpose;
 use shoal_protocol::lease::LeaseId;
-use shoal_protocol::tls::{Site, TlsChange, TlsRecord};
+use shoal_protocol::tls::{Account, Site, TlsChange, TlsRecord};
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{Key, ObjectId, WallTime};
 use tokio::sync::watch;
@@ -191,16 +191,21 @@ fn epoch(member: &Member) -> Option<u64> {
     member.control.writable_epoch(LeaseId::CATALOG, clock::now().time)
 }
 
-/// Seals a record's keys with the newest key. Returns `None` if they are lost, so that new ones are made.
+/// Seals a record's keys with the newest key. Keys that no manager can open are dropped, so that new ones are made.
 fn reseal(key: Key, mut record: TlsRecord, keyring: &Keyring) -> Result<Option<TlsRecord>, BundleError> {
-    for sealed in record.sealed_mut() {
-        match keyring.open(Purpose::Tls(key), sealed) {
-            Ok(plain) => *sealed = keyring.seal(Purpose::Tls(key), &plain)?,
-            Err(error) => {
-                tracing::error!(%error, "a private key for HTTPS is lost; replacing it and its certificate");
-                return Ok(None);
+    let opened: Result<Vec<_>, _> = record.sealed().map(|sealed| keyring.open(Purpose::Tls(key), sealed)).collect();
+    let Ok(opened) = opened else {
+        tracing::error!("a private key for HTTPS was lost with the managers' key; replacing it");
+        return Ok(match record {
+            TlsRecord::Root(_) => None,
+            TlsRecord::Account(account) => Some(Account { registration: None, ..*account }.into()),
+            TlsRecord::Site(site) => {
+                Some(Site { certificate: None, order: None, renew_at: WallTime(0), ..*site }.into())
             }
-        }
+        });
+    };
+    for (sealed, plain) in record.sealed_mut().zip(opened) {
+        *sealed = keyring.seal(Purpose::Tls(key), &plain)?;
     }
     Ok(Some(record))
 }

@@ -77,8 +77,8 @@ impl Fetcher {
                     Err(error) => result = Err(error),
                 }
             }
+            self.serve(bundles);
         }
-        self.serve(bundles);
         result
     }
 

@@ -148,7 +148,7 @@ fn the_private_ca_outlives_the_clusters_keys_and_only_front_doors_keep_site_keys
         let first = ca.wait_served_by("root.pem", "")?;
         ensure!(!ca.shoal("swarm ca")?.contains(root.trim()), "the private CA has the cluster's root");
         ca.shoal("swarm ca --rotate")?;
-        wait_until("the renewal is accepted", WAIT, || ca.shoal("route renew www.test").map(|_| true))?;
+        ca.shoal("route renew www.test")?;
         let second = ca.wait_served_by("root.pem", &first)?;
         ca.shoal("route renew --new-root")?;
         trust_private_root(ca, &root)?;
@@ -179,7 +179,7 @@ fn an_external_account_gets_a_certificate_and_revokes_it() -> Result<()> {
         let second = ca.wait_served(&first)?;
         wait_until("the former certificate is revoked", WAIT, || ca.is_revoked(&first))?;
         ensure!(fs::read_to_string(ca.site.file("requests.log"))?.contains("POST /my-account/"), "no new contact");
-        wait_until("the renewal is accepted", WAIT, || ca.shoal("route renew --new-account www.test").map(|_| true))?;
+        ca.shoal("route renew --new-account www.test")?;
         ca.wait_served(&second).map(drop)
     })
 }
@@ -213,6 +213,26 @@ fn https_returns_without_the_ca_after_all_nodes_restart_even_on_a_worker_alone()
         ca.shoal("swarm update --autolock")?;
         wait_until("autolock leaves no key in the clear", WAIT, || Ok(key_mode(ca, 2).or(key_mode(ca, 3)).is_none()))?;
         ensure!(ca.wait_served("")? == serial && ca.orders().0 == ["new"], "{:?}", ca.orders());
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root and pebble"]
+fn an_update_of_the_port_keeps_the_certificate_and_reaches_old_and_new_tasks() -> Result<()> {
+    with_pebble(1, json!({}), |ca| {
+        ca.deploy("")?;
+        ca.shoal("service scale www=2")?;
+        let serial = ca.wait_served("")?;
+        let before = ca.site.lab.node(3).tasks();
+        ca.shoal("service update -d --update-delay 1h --env-add PORT=81 --http-add www.test:81 www")?;
+        for is_old in [false, true] {
+            wait_until(&format!("a task answers (old: {is_old})"), WAIT, || {
+                let answer = ca.site.curl("-f --cacert pebble-root.pem", "/")?;
+                Ok(before.keys().any(|task| answer.contains(&task[..12])) == is_old)
+            })?;
+        }
+        ensure!(ca.wait_served("")? == serial, "the update changed the certificate");
         Ok(())
     })
 }

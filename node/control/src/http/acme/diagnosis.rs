@@ -37,7 +37,10 @@ pub(super) fn of_failure(failure: &Failure) -> String {
         "caa" => "allow this CA in the domain's CAA record",
         "dns" => "correct the name's DNS records",
         "connection" => "open port 80 at every address of the name",
-        "incorrectResponse" | "unauthorized" => "check the name's A and AAAA records, and 'shoal route config'",
+        "unauthorized" if detail.to_lowercase().contains("account") => {
+            "check 'shoal route config', or run 'shoal route renew --new-account'"
+        }
+        "incorrectResponse" | "unauthorized" => "check the name's A and AAAA records",
         "rejectedIdentifier" => "use tls=internal or tls=secret:NAME for this name",
         "externalAccountRequired" => "set --acme-eab-id and --acme-eab-secret with 'shoal route config'",
         "invalidContact" | "unsupportedContact" => "correct --acme-email with 'shoal route config'",

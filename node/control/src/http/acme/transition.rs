@@ -174,9 +174,11 @@ impl Transition<'_> {
             }
             (Operation::Finalize(_), Some(_)) => {
                 self.site.issued.pop();
+                self.site.backoff.retry_after = self.now + asked;
                 self.refuse_site(error);
             }
             (Operation::SelfCheck | Operation::NewOrder(_) | Operation::Poll(_) | Operation::Validate(_), Some(_)) => {
+                self.site.backoff.retry_after = self.now + asked;
                 self.refuse_site(error);
             }
         }

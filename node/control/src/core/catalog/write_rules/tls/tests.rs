@@ -105,7 +105,8 @@ fn labels_from_before_the_upgrade_break_neither_their_service_nor_a_published_po
 fn only_front_doors_open_ports_and_get_keys() {
     let (mut store, _) = with_certificate();
     let (site, id) = table(&store, 2).keys.wanted["a.test"];
-    assert!(authorize_key(&store, NodeId(2), TlsRecord::ROOT, 1).is_err());
+    assert!(authorize_key(&store, &table(&store, 1), NodeId(2), TlsRecord::ROOT, 1).is_err());
+    assert!(authorize_key(&store, &HttpTable::default(), NodeId(2), site, id).is_err());
     for (label, is_accepted, expected) in
         [("yes", false, [true, true]), ("true", true, [true, false]), ("false", true, [false, true])]
     {
@@ -114,7 +115,10 @@ fn only_front_doors_open_ports_and_get_keys() {
         let write = Write::UpdateNode { id: NodeId(1), version, spec: spec.to_string() };
         assert_eq!(apply_write(&mut store, &write).is_ok(), is_accepted);
         assert_eq!([1, 2].map(|node| table(&store, node).ports.contains(&443)), expected);
-        assert_eq!([1, 2].map(|node| authorize_key(&store, NodeId(node), site, id).is_ok()), expected);
+        assert_eq!(
+            [1, 2].map(|node| authorize_key(&store, &table(&store, 1), NodeId(node), site, id).is_ok()),
+            expected
+        );
     }
 }
 

@@ -129,7 +129,8 @@ fn once_each(lab: &Lab) -> Result<()> {
     CAUSES.iter().try_for_each(|cause| webhook.wait_for("PROBLEM", cause))?;
     ensure!(webhook.count("PROBLEM", "non-zero exit (7)") == 1, "the cause is missing");
     let heartbeats = webhook.0.lock().heartbeats;
-    let metrics = || anyhow::Ok(http::unix(&lab.node(1).socket(), "GET", "/metrics", "", WAIT)?.body);
+    let metrics =
+        || anyhow::Ok(String::from_utf8(http::unix(&lab.node(1).socket(), "GET", "/metrics", "", WAIT)?.body)?);
     for missing in [0, 1] {
         let series = format!(r#"shoal_service_missing_tasks{{service="flapper"}} {missing}"#);
         wait_until(&series, WAIT, || Ok(metrics()?.contains(&series)))?;

@@ -61,7 +61,7 @@ volumes: {{files: }}
     ensure!(status.code == 1, "{status:?}");
     let task = status.stdout.split("'shoal service logs ").nth(1).and_then(|rest| rest.split('\'').next());
     let task = task.context("status does not name the log")?;
-    let metrics = http::unix(&lab.node(1).socket(), "GET", "/metrics", "", WAIT)?.body;
+    let metrics = String::from_utf8(http::unix(&lab.node(1).socket(), "GET", "/metrics", "", WAIT)?.body)?;
     for series in [r#"shoal_job_failing{service="app_job"} 1"#, r#"shoal_service_missing_tasks{service="app_job"} 0"#] {
         ensure!(metrics.contains(series), "no {series}");
     }

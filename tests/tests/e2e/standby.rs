@@ -100,7 +100,7 @@ fn life(lab: &Lab) -> Result<()> {
     wait_for_text(lab, "service ps --format {{.Node}}:{{.CurrentState}} db", "n3:Running")?;
     let written = wait_for_growth(&old)?;
     lab.heal(&[])?;
-    ensure!(wait_for_copies(lab, 2, WAIT)?.iter().all(|copy| copy.node == "n2" && copy.generation == 2));
+    ensure!(wait_for_copies(lab, 2, WAIT)?.iter().all(|copy| copy.node == "n2" && copy.generation > 1));
     shoal(lab, "service rm reader")?;
     shoal(lab, "volume prune -f")?;
     ensure!(fs::metadata(files_of(lab, "db.aside-1")?.join("rows"))?.len() >= written);

@@ -81,7 +81,7 @@ impl Volumes for EngineVolumes {
                 && writable.any(|mount| mount.name.as_ref().is_some_and(|name| volumes.contains(name)))
         };
         let find = |id: String| {
-            let text = || format!("container {id} has no cgroup in /sys/fs/cgroup; run shoald beside the engine");
+            let text = || format!("container {id} has just ended, or shoald does not see the cgroups of the engine");
             cgroup::find_by_name(&id).ok_or_else(|| DriverError::Refused(text()))
         };
         let containers = containers.map_err(|error| failed("failed to list containers", error))?;

@@ -55,8 +55,8 @@ pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<St
 fn failure(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
     let node = record.standby?;
     let hostname = facts.store.hostname_or_id(node);
-    if facts.is_down(node) {
-        return Some(format!("node {hostname} is down"));
+    if let Some(down) = [node, record.primary].into_iter().find(|node| facts.is_down(*node)) {
+        return Some(format!("node {} is down", facts.store.hostname_or_id(down)));
     }
     let error = &report(facts.store, node, &record.name)?.error;
     (!error.is_empty()).then(|| format!("the last round to node {hostname} failed: {error}"))

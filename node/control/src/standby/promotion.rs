@@ -90,7 +90,8 @@ fn copied_at(store: &Store, node: NodeId, records: &[&VolumeRecord]) -> Option<(
 fn changes(records: &[&VolumeRecord], primary: NodeId) -> Vec<VolumeChange> {
     let change = |&record: &&VolumeRecord| {
         let former = Some(record.primary);
-        let identity = record.identity.next();
+        // A move that was under way may have given the next generation to another node.
+        let identity = record.identity.next().next();
         let to = VolumeRecord { name: record.name.clone(), identity, primary, standby: former, promoted_from: former };
         VolumeChange { from: Some(record.clone()), to: Some(to) }
     };

@@ -133,7 +133,7 @@ fn promotions_and_returns_leave_no_task_on_an_older_generation_and_remove_no_vol
         }
         run.sim.end_faults();
         run.settle();
-        promotions += run.record().0.identity.generation - 1;
+        promotions += run.record().0.identity.generation / 2;
     }
     println!("{promotions} promotions");
     assert!(promotions > 0);

@@ -58,6 +58,8 @@ pub struct Alerter {
 struct Observed {
     since: Time,
     gone_since: Option<Time>,
+    /// The cause, once the problem has lasted. It is then reported even if it ends before the webhook answers.
+    cause: Option<String>,
 }
 
 /// What has to be sent after an observation.
@@ -84,11 +86,16 @@ impl Alerter {
         let mut present: BTreeMap<String, Vec<String>> = BTreeMap::new();
         problems.into_iter().for_each(|Problem { key, message }| present.entry(key).or_default().push(message));
         for key in present.keys().chain(alerts.firing.keys()) {
-            self.observed.entry(key.clone()).or_insert(Observed { since: now, gone_since: None });
+            self.observed.entry(key.clone()).or_insert(Observed { since: now, gone_since: None, cause: None });
         }
+        let has_room = self.observed.len() <= FIRING_MAX;
         self.observed.retain(|key, observed| {
+            if let Some(causes) = present.get(key).filter(|_| has_room && now.since(observed.since) >= delay) {
+                observed.cause = Some(one_line(&causes.join("; ")));
+            }
             observed.gone_since = (!present.contains_key(key)).then(|| observed.gone_since.unwrap_or(now));
-            alerts.firing.contains_key(key) || observed.gone_since.is_none_or(|since| now.since(since) < delay)
+            let is_recent = observed.gone_since.is_none_or(|since| now.since(since) < delay);
+            is_recent || observed.cause.is_some() || alerts.firing.contains_key(key)
         });
         let message = self.compose(&present, alerts.firing.clone(), delay, now);
         let is_well = alerts.firing.is_empty()
@@ -115,11 +122,13 @@ impl Alerter {
     ) -> Option<Message> {
         let mut text = String::new();
         let has_lasted = |observed: &Observed| now.since(observed.gone_since.unwrap_or(observed.since)) >= delay;
-        for (key, _) in self.observed.iter().filter(|(_, observed)| has_lasted(observed)) {
-            let (word, cause) = match (present.get(key), firing.get(key)) {
-                (Some(causes), None) if firing.len() < FIRING_MAX => ("PROBLEM", one_line(&causes.join("; "))),
-                (None, Some(cause)) => ("RESOLVED", cause.clone()),
-                (Some(_), _) | (None, None) => continue,
+        for (key, observed) in self.observed.iter().filter(|(_, observed)| has_lasted(observed)) {
+            let (word, cause) = match (present.get(key), firing.get(key), &observed.cause) {
+                (None, Some(cause), _) => ("RESOLVED", cause.clone()),
+                _ if firing.len() >= FIRING_MAX => continue,
+                (Some(causes), None, _) => ("PROBLEM", one_line(&causes.join("; "))),
+                (None, None, Some(cause)) => ("PROBLEM", cause.clone()),
+                (Some(_), Some(_), _) | (None, None, None) => continue,
             };
             let line = format!("{word}: {cause}\n");
             if text.len() + line.len() > MESSAGE_BYTES_MAX {
@@ -194,6 +203,7 @@ mod tests {
             ("new holders", "xxxxXxxxx.:...", "h  P         R"),
             ("back at once", "xxxx....xxxx", "h  P   Rh  P"),
             ("a webhook that fails", "xxx!xxxxx", "h  !    P"),
+            ("over before the webhook is back", "xxx!......", "h  !h  hPR"),
         ] {
             assert_eq!(play(seconds), want, "{name}");
         }

@@ -92,6 +92,12 @@ impl Round {
         })
     }
 
+    /// Returns false if another holder has stored alerts since this round began, as it may while a call hangs.
+    async fn is_current(&self, event_loop: &LoopHandle) -> bool {
+        let stored = event_loop.read_control(|control, _| control?.store().alerts().cloned()).await;
+        stored.is_ok_and(|stored| stored.unwrap_or_default() == self.stored)
+    }
+
     /// Sends a message. Without a webhook it counts as delivered, since its alerts still have to stop the heartbeat.
     async fn deliver(&self, message: Message, alerter: &mut Alerter, alerts: &mut Alerts) {
         let result = match &self.webhook {
@@ -129,6 +135,7 @@ impl Holder {
             }
         }
         if alerts != round.stored
+            && round.is_current(event_loop).await
             && let Err(error) = backend.write(Write::RecordAlerts { alerts: alerts.clone() }).await
         {
             tracing::warn!(%error, "failed to store which alerts were sent; retrying");

@@ -11,6 +11,8 @@ pub fn encode(path: &str, text: &str) -> (&'static str, String) {
         // Slack's incoming webhooks, and those of Mattermost.
         ["services" | "hooks", _, ..] | [_, .., "slack"] => {
             let escaped = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+            // Mattermost takes a plain `@channel`; a zero-width space breaks that.
+            let escaped = escaped.replace('@', "@\u{200b}");
             (JSON, json!({"text": escaped}).to_string())
         }
         // Discord's "Execute Webhook", with or without the API's version.
@@ -41,5 +43,6 @@ mod tests {
         ] {
             assert_eq!(encode(path, "a <b>").1, want, "{path}");
         }
+        assert!(!encode("/hooks/token", "@channel").1.contains("@channel"));
     }
 }

@@ -199,7 +199,8 @@ impl Store {
     pub fn last_index(&self) -> u64 {
         let objects = Kind::ALL.iter().flat_map(|kind| self.objects(*kind)).map(|(_, head, _)| head.index);
         let nodes = self.nodes().map(|(_, node, _)| node.index);
-        let services = self.services().map(|(_, service, _)| service.index);
+        let runs = self.services().filter_map(|(_, service, _)| Some(service.runs.as_ref()?.last?.index));
+        let services = self.services().map(|(_, service, _)| service.index).chain(runs);
         objects.chain(nodes).chain(services).chain(self.cluster().map(|cluster| cluster.index)).max().unwrap_or(0)
     }
 

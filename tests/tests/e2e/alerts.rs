@@ -100,13 +100,14 @@ fn catalog_holder(lab: &Lab) -> Result<Node<'_>> {
 }
 
 fn fail_a_run(shoal: &Shoal, image: &str) -> Result<()> {
-    shoal.ok(&["service", "create", "--name=job", "--mode=replicated-job", "--schedule=0 0 29 2 *", image, "false"])?;
+    let create = ["service", "create", "--name=job", "--mode=replicated-job", "--schedule=0 0 29 2 *"];
+    shoal.ok(&[&create[..], &[image, "sh", "-c", "exit 1"]].concat())?;
     ensure!(shoal.run(&["service", "run", "job"])?.code == 1);
     Ok(())
 }
 
 fn mend_the_job(shoal: &Shoal) -> Result<()> {
-    shoal.ok(&["service", "update", "--args=true", "job"])?;
+    shoal.ok(&["service", "update", "--args=sh -c 'exit 0'", "job"])?;
     shoal.ok(&["service", "run", "job"]).map(drop)
 }
 

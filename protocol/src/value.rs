@@ -1,7 +1,7 @@
 //! The content of records: one type for each kind of key.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 
 use serde::{Deserialize, Serialize};
 
@@ -9,29 +9,29 @@ use crate::address::{Demand, Shares};
 use crate::catalog::RequestNumber;
 use crate::codec::{self, CodecError};
 use crate::id::{NodeId, ObjectId, ServiceId, TaskId};
-use crate::lease::{LeaseId, SetVersion, VoterSet};
+use crate::lease::{LeaseId, VoterSet};
 use crate::level::Level;
 use crate::lineage::Lineage;
 use crate::object::{Object, Sealed};
-use crate::overlay_path::Obstacles;
 use crate::record::{Key, Record, SlotName};
 use crate::spec::{GenericResources, PortConfig};
-use crate::subnet::Subnet;
 use crate::task::TaskState;
 use crate::time::WallTime;
 use crate::tls::{TLS_TAG, TlsRecord};
-use crate::token::RoleGrant;
-use crate::volume::{VOLUME_TAG, VolumeRecord, VolumeReports};
+use crate::volume::{VOLUME_TAG, VolumeRecord};
 use crate::write::outcome::Written;
 
 mod alerts;
 mod cluster;
+mod node_status;
 mod rebalance;
 mod runs;
 mod template_ref;
 
 pub use alerts::Alerts;
 pub use cluster::{ClusterObject, FORMER_ROOTS_MAX};
+pub(crate) use node_status::EMBEDDED;
+pub use node_status::{NodeStatus, RANGES_MAX, STRAYS_MAX, VOLUMES_MAX};
 pub use rebalance::{Rebalance, RebalanceState, TaskMove};
 pub use runs::{Rewind, Run, RunFailure, Runs};
 pub use template_ref::TemplateRef;
@@ -405,90 +405,6 @@ pub struct SlotTask {
     pub last_seen: Option<TaskState>,
     /// Generic resources of the node that the task got.
     pub generic: GenericResources,
-}
-
-/// A node's report about itself.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeStatus {
-    /// Host name of the node.
-    pub hostname: String,
-    /// Address at which other nodes reach this one; `None` if it is not known.
-    pub address: Option<SocketAddr>,
-    /// The only address on which published ports are open; `None` means all.
-    pub publish_address: Option<IpAddr>,
-    /// Operating system, such as `linux`.
-    pub os: String,
-    /// Architecture, such as `x86_64`.
-    pub architecture: String,
-    /// CPU of the node in billionths of a core.
-    pub nano_cpus: u64,
-    /// Memory of the node in bytes.
-    pub memory_bytes: u64,
-    /// Engine labels, which the daemon got at its start.
-    pub engine_labels: BTreeMap<String, String>,
-    /// Driver that runs the containers, such as `docker 20.10.24` or `embedded`.
-    pub engine: String,
-    /// Version of the daemon.
-    pub version: String,
-    /// Published ports that the node could not open, with the reason.
-    pub port_errors: BTreeMap<u16, String>,
-    /// Version of the voter set under which the node is ready to vote; 0 if it is no voter or not ready yet.
-    pub votes: SetVersion,
-    /// True if the node announced a restart; its tasks are kept for 30 s.
-    pub restarting: bool,
-    /// The role that the node's certificate grants.
-    pub granted: RoleGrant,
-    /// Generic resources that the node offers.
-    pub generic: GenericResources,
-    /// Named volumes of the node, at most [`VOLUMES_MAX`], because tasks are placed where their volumes are. The value
-    /// is the node that a volume is being moved to, this node itself while the volume is copied for a backup, and
-    /// `None` if nothing waits for its tasks to end.
-    pub volumes: BTreeMap<String, Option<NodeId>>,
-    /// The ranges of addresses that the machine's interfaces and routes use, at most [`RANGES_MAX`]: a network with the
-    /// same addresses would hide other machines from containers.
-    pub ranges: Vec<Subnet>,
-    /// Start of the current uninterrupted quorum, by the clock of the manager that noticed it first, so all managers of
-    /// the quorum report the same time. 0 on workers, and on managers without a quorum.
-    pub quorum_since: WallTime,
-    /// The newer lineages that were started without this quorum, at most [`STRAYS_MAX`].
-    pub strays: BTreeSet<u64>,
-    /// What the node has of the volumes with a standby. Empty below [`Level::STANDBY`], which has no such volumes.
-    pub standby: VolumeReports,
-    /// What keeps the node's packets from faster paths. There are none below [`Level::KERNEL_PATHS`].
-    pub path_obstacles: Obstacles,
-}
-
-/// Upper bound on the lineages that a node reports as stray. The oldest are left out, since the cluster soon starts a
-/// lineage that is newer than all of them.
-pub const STRAYS_MAX: usize = 8;
-
-/// Upper bound on the ranges of addresses that a node reports. Further ones are left out.
-pub const RANGES_MAX: usize = 64;
-
-/// Upper bound on the volumes that a node reports, the first by name. A record has room for this many even with the
-/// longest names.
-pub const VOLUMES_MAX: usize = 512;
-
-/// Start of [`NodeStatus::engine`] on nodes where shoal itself runs the containers.
-pub(crate) const EMBEDDED: &str = "embedded";
-
-impl NodeStatus {
-    /// Returns true if the node runs its containers with Docker's engine, which supports more than the embedded driver.
-    pub fn has_engine(&self) -> bool {
-        !self.engine.starts_with(EMBEDDED)
-    }
-
-    /// Returns the number of trailing fields that are zero. Each encodes to one byte.
-    fn trailing_zero_fields(&self) -> usize {
-        let unset = [
-            self.path_obstacles.is_empty(),
-            self.standby.is_empty(),
-            self.strays.is_empty(),
-            self.quorum_since == WallTime(0),
-            self.ranges.is_empty(),
-        ];
-        unset.into_iter().take_while(|is_unset| *is_unset).count()
-    }
 }
 
 /// A node's report about a task that it runs.

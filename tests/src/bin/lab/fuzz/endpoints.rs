@@ -11,6 +11,13 @@ use shoal_tests::lab::IMAGE;
 use super::archive;
 use super::service::{leave_out, service, standalone};
 
+mod names;
+
+use names::{
+    CONTAINERS, EXECS, IMAGES, NETWORKS, NO_NAMES, NODES, OBJECTS, SERVICES, SHOWN_IMAGES, SPARE, TAGGED, TASKS,
+    TICKETS, VOLUMES,
+};
+
 /// The component that answers an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Handler {
@@ -62,23 +69,6 @@ pub enum Body {
     /// Any other content.
     Bytes(Vec<u8>),
 }
-
-const SERVICES: &[&str] = &["a", "b", "nosuch", "steady", "steady", "<service>"];
-const TASKS: &[&str] = &["<task>", "<task>", "<task>", "nosuch", "steady.1"];
-const NODES: &[&str] = &["<node>", "<node>", "self", "nosuch"];
-const OBJECTS: &[&str] = &["a", "b", "steady", "steady", "nosuch"];
-const NETWORKS: &[&str] = &["a", "b", "<network>", "ingress", "nosuch"];
-const CONTAINERS: &[&str] = &["<container>", "<container>", "nosuch", "a", "/steady"];
-/// Containers that the checks of the fuzzer can do without.
-const SPARE: &[&str] = &["nosuch", "a", "own", "own", "/"];
-const TAGGED: &[&str] = &["fuzz:1/tag", "nosuch:1/tag", "a/b/c@sha256:00/tag", "127.0.0.1:1/a/b:c/push"];
-const IMAGES: &[&str] = &["fuzz:1", "fuzz", "nosuch:1", "<image>", "a/b/c@sha256:00", "sha256:0", "127.0.0.1:1/a/b:c"];
-const SHOWN_IMAGES: &[&str] =
-    &["shoal/whoami:latest", "shoal/whoami", "fuzz:1", "nosuch:1", "<image>", "a/b/c@sha256:00"];
-const VOLUMES: &[&str] = &["vol", "vol", "nosuch"];
-const TICKETS: &[&str] = &["0123456789abcdef0123456789abcdef", "a"];
-const EXECS: &[&str] = &["nosuch", "a"];
-const NO_NAMES: &[&str] = &[];
 
 const fn node(method: &'static str, path: &'static str, draw: fn(&mut StdRng) -> Content) -> Endpoint {
     Endpoint { method, path, handler: Handler::Node, draw }

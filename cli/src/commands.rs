@@ -193,13 +193,13 @@ impl Command {
         }
     }
 
-    /// Returns true if the command changes the membership of the node that answers, so not any manager will do.
+    /// Returns true if the command changes the answering node's membership or clears its disk, so the node matters.
     pub(crate) fn needs_named_node(&self) -> bool {
         use MembershipCommand::{Init, Join, Leave, Unlock};
         if let Self::Membership(command) | Self::Swarm(SwarmCommand::Membership(command)) = self {
             return matches!(command, Init(_) | Join(_) | Leave(_) | Unlock(_));
         }
-        matches!(self, Self::Recover(_))
+        matches!(self, Self::Recover(_) | Self::System(system::SystemCommand::Prune(_)))
     }
 
     /// Executes the command.

@@ -5,12 +5,14 @@
 use std::time::Duration;
 
 use hyper::Method;
+use serde::de::DeserializeOwned;
 use shoal_protocol::docker_api::Info;
 
 use super::ssh::{ForwardedSocket, Remote};
 use super::{Client, Target, collect, decode, empty};
 use crate::context::ContextStore;
 use crate::error::CliError;
+use crate::status::Status;
 use crate::table::printable;
 
 /// Upper bound on the machines that are tried: as many as may vote.
@@ -18,36 +20,53 @@ const ATTEMPTS_MAX: usize = 7;
 /// Timeout for a machine's sshd to answer, and then for its daemon.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Connects to the first machine of a context that is a manager of its cluster, and remembers it for the next command.
+/// Connects to the first manager of a context that has a quorum, and remembers it for the next command. If none has,
+/// the first that answers will do, as it serves reads.
 pub(super) async fn connect(name: &str) -> Result<ForwardedSocket, CliError> {
     let store = ContextStore::locate()?;
     let context = store.load(name)?;
+    let mut chosen = None;
     for (index, machine) in context.machines.iter().take(ATTEMPTS_MAX).enumerate() {
+        if chosen.is_some() && !machine.manager {
+            break;
+        }
         match attempt(&machine.host, &context.cluster).await {
-            Ok(forwarded) if index == 0 => return Ok(forwarded),
-            Ok(forwarded) => {
-                eprintln!("Using the manager {}.", forwarded.remote().authority());
-                if let Err(error) = store.update(name, &context.cluster, |context| context.prefer(&machine.host)) {
-                    eprintln!("WARNING: {error}");
-                }
-                return Ok(forwarded);
+            Ok((forwarded, status)) if status.quorum => {
+                chosen = Some((index, forwarded));
+                break;
             }
+            Ok((forwarded, _)) => chosen = chosen.or(Some((index, forwarded))),
             Err(error) => eprintln!("{}", printable(&error.to_string())),
         }
     }
-    Err(CliError::Failed(format!("no manager of the context '{name}' answers; name a node with -H ssh://USER@HOST")))
+    let (index, forwarded) = chosen.ok_or_else(|| {
+        CliError::Failed(format!("no manager of the context '{name}' answers; name a node with -H ssh://USER@HOST"))
+    })?;
+    if index > 0 {
+        eprintln!("Using the manager {}.", forwarded.remote().authority());
+        let host = &context.machines[index].host;
+        if let Err(error) = store.update(name, &context.cluster, |stored| stored.prefer(host)) {
+            eprintln!("WARNING: {error}");
+        }
+    }
+    Ok(forwarded)
 }
 
-async fn attempt(host: &str, cluster: &str) -> Result<ForwardedSocket, CliError> {
+async fn attempt(host: &str, cluster: &str) -> Result<(ForwardedSocket, Status), CliError> {
     let remote: Remote = host.parse().map_err(|why| CliError::Failed(format!("'{host}': {why}")))?;
     let forwarded = ForwardedSocket::open("ssh".as_ref(), &remote, ATTEMPT_TIMEOUT).await?;
-    let client = Client::new(Target::Ssh(remote));
-    let stream = client.connect_unix(forwarded.socket()).await?;
-    let response = client.exchange(stream, &[], Method::GET, "/info", empty(), ATTEMPT_TIMEOUT).await?;
-    let info: Info = decode(&collect(response).await?)?;
+    let info: Info = get(&forwarded, "/info").await?;
     // Only managers tell their cluster. The machine may have been given to another one since it was remembered.
-    match info.swarm.cluster {
-        Some(swarm) if swarm.id == cluster => Ok(forwarded),
-        _ => Err(CliError::Failed(format!("{host} is locked, or is not a manager of this cluster"))),
+    if info.swarm.cluster.is_none_or(|swarm| swarm.id != cluster) {
+        return Err(CliError::Failed(format!("{host} is locked, or is not a manager of this cluster")));
     }
+    let status: Status = get(&forwarded, "/shoal/status").await?;
+    Ok((forwarded, status))
+}
+
+async fn get<T: DeserializeOwned>(forwarded: &ForwardedSocket, path: &str) -> Result<T, CliError> {
+    let client = Client::new(Target::Ssh(forwarded.remote().clone()));
+    let stream = client.connect_unix(forwarded.socket()).await?;
+    let response = client.exchange(stream, &[], Method::GET, path, empty(), ATTEMPT_TIMEOUT).await?;
+    decode(&collect(response).await?)
 }

@@ -6,7 +6,7 @@ use shoal_protocol::docker_api::{Info, Node, Swarm, Upgrade};
 use shoal_protocol::level::Level;
 use shoal_protocol::token::Role;
 
-use crate::client::{Client, Remote, Target};
+use crate::client::{Client, Remote, SOCKET_DEFAULT, Target};
 use crate::context::{ContextStore, KnownMachine};
 use crate::error::CliError;
 use crate::output::short_id;
@@ -55,7 +55,8 @@ impl Cluster {
         let mut logins: BTreeMap<_, _> =
             known.filter_map(|machine| Some((machine.node.clone(), Some(machine.host.parse().ok()?)))).collect();
         let manager = info.swarm.node_id;
-        if !matches!(client.target(), Target::Tcp(..)) {
+        // Another socket may be forwarded from anywhere.
+        if client.remote().is_some() || *client.target() == Target::Unix(SOCKET_DEFAULT.into()) {
             logins.insert(manager.clone(), client.remote().cloned());
         }
         let context = context.map_or_else(|| format!("shoal-{}", short_id(&swarm.id)), |context| context.name);

@@ -46,7 +46,9 @@ facts() {
   echo "version=$(shoald --version | cut -d' ' -f2)"
   echo "port=$(shoald config | sed -n 's/^[# ]*listen-addr = ".*:\([0-9]*\)".*/\1/p')"
   echo "digest=$(sed -n "s/ $(program_identity)\$//p" $cache/installed)"
-  echo "node=$(timeout 20 shoal -H "unix://$1" status --format '{{.Node}}' | grep . || cat /var/lib/shoal/node-id)"
+  data=$(shoald config | sed -n 's/^data-dir = "\([^"]*\)".*/\1/p')
+  echo "node=$(timeout 20 shoal -H "unix://$1" status --format '{{.Node}}' | grep . ||
+    cat "${data:-/var/lib/shoal}/node-id")"
 } 2>/dev/null
 
 # Prints something that changes when shoald is replaced, also by hand.

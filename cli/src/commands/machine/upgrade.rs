@@ -18,7 +18,7 @@ use crate::table::printable;
     after_long_help = "Tasks keep running. Until 'shoal upgrade finish', the older package takes the cluster back."
 )]
 pub(crate) struct UpgradeArgs {
-    /// Install without asking the cluster or waiting for it, as when no manager starts
+    /// Skip the checks of the cluster's version and health, as when no manager starts
     #[arg(long, requires = "machines")]
     force: bool,
     #[command(flatten)]
@@ -148,7 +148,8 @@ fn regression(before: &Status, now: &Status, node: &str) -> Option<String> {
     if before.agree && !now.agree {
         return Some("the nodes are not in sync".to_owned());
     }
-    if before.warnings.is_empty() && !now.warnings.is_empty() {
+    // Their texts differ between versions, and contain ages.
+    if now.warnings.len() > before.warnings.len() {
         return Some(now.warnings.join("; "));
     }
     let lacked = before.services.as_ref()?;

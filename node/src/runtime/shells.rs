@@ -105,10 +105,9 @@ impl Links for TransportLinks {
     }
 
     fn addresses(&self, node: NodeId) -> Vec<IpAddr> {
-        let Some(peer) = self.0.peer(node) else { return Vec::new() };
-        // The remote address of a relayed link is the relay's.
-        let seen = peer.relay.is_none().then_some(peer.remote);
-        let mut addresses = Vec::from_iter(seen.iter().chain([&peer.address]).map(|it| it.ip().to_canonical()));
+        // A relayed link shows the relay's address, and a private one that may be a stranger's on this side.
+        let Some(peer) = self.0.peer(node).filter(|peer| peer.relay.is_none()) else { return Vec::new() };
+        let mut addresses = vec![peer.remote.ip().to_canonical(), peer.address.ip().to_canonical()];
         addresses.dedup();
         addresses
     }

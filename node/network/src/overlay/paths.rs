@@ -4,6 +4,7 @@
 //! that starts reads the paths back from the kernel, and changes only what differs.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -38,6 +39,9 @@ const EVENTS_MAX: usize = 1024;
 /// Interval at which the devices' counters are added to the metrics.
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Delay before routes and peers are set again after the kernel has refused some.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
 /// The daemon's settings for paths.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PathSettings {
@@ -64,6 +68,7 @@ pub(super) struct KernelPaths {
     shared: Arc<SharedPaths>,
     metrics: OverlayMetrics,
     counted: Instant,
+    retry: Option<Instant>,
     /// The port on which each device was last to be opened; `None` if it is not wanted.
     ports: BTreeMap<PathKind, Option<u16>>,
     devices: BTreeMap<PathKind, OpenDevice>,
@@ -95,6 +100,7 @@ impl KernelPaths {
             shared,
             metrics,
             counted: Instant::now(),
+            retry: None,
             ports: BTreeMap::new(),
             devices: BTreeMap::new(),
             probes: None,
@@ -144,7 +150,7 @@ impl KernelPaths {
         let first = tokio::select! {
             event = self.events.recv() => event,
             Some(()) = async { self.probes.as_ref()?.readable().await.ok() } => None,
-            () = sleep_until(due) => None,
+            () = sleep_until(self.retry.map_or(due, |retry| retry.min(due))) => None,
         };
         let waiting = std::iter::from_fn(|| self.events.try_recv().ok()).take(EVENTS_MAX);
         let replies = self.probes.iter().flat_map(|probes| probes.replies().take(EVENTS_MAX));
@@ -157,11 +163,17 @@ impl KernelPaths {
     pub(super) async fn flush(&mut self, router: &mut Router, tunnel: &Tunnel, has_new_plan: bool) {
         let configs = self.decisions.configs();
         let earlier = self.shared.configs.lock().clone();
-        if has_new_plan || configs != earlier {
-            if let Err(error) = router.set_kernel_routes(&self.plan, self.routes()).await {
-                tracing::warn!(%error, "failed to change the routes to other nodes");
+        if has_new_plan || configs != earlier || self.retry.is_some_and(|retry| retry <= Instant::now()) {
+            let routes = self.routes();
+            let mut result = Ok(());
+            if self.retry.is_some() || routes != router.kernel_routes {
+                router.kernel_routes = routes;
+                result = router.set_routes(&self.plan).await;
             }
-            self.set_peers(&configs).await;
+            self.retry = result.and(self.set_peers(&configs).await).err().map(|error| {
+                tracing::warn!(%error, "failed to change the paths to other nodes; trying again");
+                Instant::now() + RETRY_DELAY
+            });
             log_changes(&earlier, &configs);
             self.metrics.set_paths(&configs);
             *self.shared.configs.lock() = configs;
@@ -209,7 +221,7 @@ impl KernelPaths {
         }
     }
 
-    async fn open_device(&mut self, kind: PathKind, port: u16, site: &Site<'_>) -> std::io::Result<()> {
+    async fn open_device(&mut self, kind: PathKind, port: u16, site: &Site<'_>) -> io::Result<()> {
         let mut device: Box<dyn Device> = match kind {
             PathKind::Vxlan => Box::new(Vxlan::open(site, port).await?),
             PathKind::WireGuard => Box::new(WireGuard::open(site, port).await?),
@@ -229,13 +241,7 @@ impl KernelPaths {
     }
 
     /// Tells the decisions of the paths that an earlier daemon has left. One is up if a route to containers uses it.
-    async fn adopt(
-        &mut self,
-        kind: PathKind,
-        index: u32,
-        device: &mut dyn Device,
-        router: &Router,
-    ) -> std::io::Result<()> {
+    async fn adopt(&mut self, kind: PathKind, index: u32, device: &mut dyn Device, router: &Router) -> io::Result<()> {
         let plan = self.plan.clone();
         let routes = router.routes_through(index).await?;
         let found = device.peers().await?;
@@ -273,7 +279,8 @@ impl KernelPaths {
         to_routers.chain(to_containers).filter_map(route).collect()
     }
 
-    async fn set_peers(&mut self, configs: &[PathConfig]) {
+    async fn set_peers(&mut self, configs: &[PathConfig]) -> io::Result<()> {
+        let mut outcome = Ok(());
         for (kind, open) in &mut self.devices {
             let peers = Peer::all(&self.plan, configs.iter().filter(|path| path.kind == *kind));
             if open.is_synced && peers == open.peers {
@@ -283,9 +290,10 @@ impl KernelPaths {
             open.is_synced = result.is_ok();
             match result {
                 Ok(()) => open.peers = peers,
-                Err(error) => tracing::warn!(%kind, %error, "failed to set the peers of a device"),
+                Err(error) => outcome = Err(error),
             }
         }
+        outcome
     }
 
     fn list_connections(&self) {

@@ -40,19 +40,6 @@ enum RouteTarget {
 }
 
 impl Router {
-    /// Changes the routes that do not use the stream.
-    pub(in crate::overlay) async fn set_kernel_routes(
-        &mut self,
-        plan: &Plan,
-        routes: BTreeMap<Block, KernelRoute>,
-    ) -> io::Result<()> {
-        if routes == self.kernel_routes {
-            return Ok(());
-        }
-        self.kernel_routes = routes;
-        self.set_routes(plan).await
-    }
-
     /// Reads the routes through a WireGuard or VXLAN device.
     pub(in crate::overlay) async fn routes_through(&self, interface: u32) -> io::Result<BTreeMap<Block, KernelRoute>> {
         let routes = self.routes().await?.into_iter().filter_map(|(block, target, _)| match target {
@@ -67,7 +54,8 @@ impl Router {
         self.add_route(block, RouteTarget::Link(interface)).await
     }
 
-    pub(super) async fn set_routes(&self, plan: &Plan) -> io::Result<()> {
+    /// Sets the kernel routes, and leads the other nodes' remaining shares to the stream.
+    pub(in crate::overlay) async fn set_routes(&self, plan: &Plan) -> io::Result<()> {
         let networks = plan.networks.values().flat_map(|network| blocks(network.subnet, network.ipv6));
         let mut wanted: BTreeMap<_, _> = networks.map(|block| (block, RouteTarget::Unreachable)).collect();
         let remote = plan.remote_subnets().flat_map(|(_, subnet, network)| blocks(subnet, network.ipv6));

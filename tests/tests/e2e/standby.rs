@@ -15,7 +15,7 @@ use crate::{Cluster, START_WAIT, WAIT, check, cluster, load_busybox};
 mod databases;
 
 /// Appends to a file in each of two volumes, so that the first is never shorter, and at most one line longer.
-const WRITER: &str = "while :; do echo >>/data/rows; echo >>/log/rows; usleep 20000; done";
+const WRITER: &str = "while :; do echo >>/data/rows; echo >>/log/rows; busybox usleep 20000; done";
 
 fn three_nodes(driver: Driver) -> Result<Cluster> {
     let cluster = cluster(3, driver, |config| config.managers = 1)?;
@@ -45,7 +45,7 @@ fn files_of(lab: &Lab, volume: &str) -> Result<PathBuf> {
 }
 
 fn create(lab: &Lab, image: &str, flags: &str, script: &str) -> Result<()> {
-    let line = format!("service create -d --update-monitor 1s --stop-signal SIGKILL {flags} {image} sh -c");
+    let line = format!("service create -d --stop-signal SIGKILL {flags} {image} sh -c");
     lab.node(1).shoal().ok(&Vec::from_iter(line.split(' ').chain([script]))).map(drop)
 }
 
@@ -54,7 +54,7 @@ fn start_writer(lab: &Lab) -> Result<String> {
     let image = load_busybox(lab)?;
     let place = if lab.config.nodes > 1 { " --label shoal.node=n2 --constraint node.hostname!=n1" } else { "" };
     let flags = format!("--name db --standby 1s --mount source=db,target=/data --mount source=log,target=/log{place}");
-    create(lab, &image, &flags, WRITER)?;
+    create(lab, &image, &format!("--update-monitor 1s {flags}"), WRITER)?;
     wait_for_copies(lab, 2, WAIT).map(|_| image)
 }
 
@@ -133,12 +133,12 @@ fn read_copy(lab: &Lab, image: &str) -> Result<()> {
     let mounts = "--mount source=db@standby,target=/data,readonly --mount source=log@standby,target=/log,readonly";
     wait_for_copies(lab, 2, WAIT)?;
     create(lab, image, &format!("--name reader --mode replicated-job {mounts}"), "sleep 1000")?;
-    let read = "exec reader stat -c %s /data/rows /log/rows";
+    let read = "exec reader busybox stat -c %s /data/rows /log/rows";
     wait_until("the reader runs", WAIT, || shoal(lab, read).map(|_| true))?;
     let before = shoal(lab, read)?;
     let sizes: Vec<u64> = before.lines().map(str::parse).collect::<Result<_, _>>()?;
     ensure!(sizes[1] > 0 && matches!(sizes[0].checked_sub(sizes[1]), Some(0 | 1)), "not of one moment: {sizes:?}");
-    ensure!(wait_for_text(lab, "exec reader touch /data/new", "Read-only")? != 0);
+    ensure!(wait_for_text(lab, "exec reader busybox touch /data/new", "Read-only")? != 0);
     (0..2).try_for_each(|_| wait_for_copies(lab, 2, WAIT).map(drop))?;
     ensure!(shoal(lab, read)? == before, "the copy changed under its reader");
     Ok(())
@@ -209,13 +209,13 @@ fn a_full_disk_on_the_standby_harms_no_task_there() -> Result<()> {
     let run = |lab: &Lab| {
         let image = start_writer(lab)?;
         let flags = "--name neighbour --constraint node.hostname==n3 --mount source=own,target=/own";
-        create(lab, &image, flags, "while echo >>/own/rows; do usleep 20000; done")?;
+        create(lab, &image, flags, "while echo >>/own/rows; do busybox usleep 20000; done")?;
         wait_for_growth(&volumes.join("own/_data/rows"))?;
         let tasks = Vec::from_iter(lab.node(3).tasks().into_keys());
         let large = files_of(lab, "db")?.join("large");
         fs::write(&large, vec![1; 300 << 20])?;
         wait_for_text(lab, "status", "no room in")?;
-        shoal(lab, "exec neighbour dd if=/dev/zero of=/own/large bs=1M count=200")?;
+        shoal(lab, "exec neighbour busybox dd if=/dev/zero of=/own/large bs=1M count=200")?;
         wait_for_growth(&volumes.join("own/_data/rows"))?;
         ensure!(lab.node(3).tasks().into_keys().eq(tasks), "the neighbour was replaced");
         ensure!(copies(lab)?[0].age_seconds.is_some(), "the former copy is gone");

@@ -156,12 +156,14 @@ struct Packer<'a, W: Write> {
     links: HashMap<(u64, u64), Vec<u8>>,
     /// Set while the volume's writers are frozen.
     freeze: Option<Freeze<'a>>,
+    /// The sum of the lengths of the files in `snapshot`.
+    bytes: u64,
 }
 
 impl<'a, W: Write> Packer<'a, W> {
     fn new(root: OwnedFd, base: Option<&'a Snapshot>, out: TarWriter<W>) -> Self {
         let snapshot = base.map_or_else(Snapshot::default, Snapshot::successor);
-        Self { root, out, base, snapshot, links: HashMap::new(), freeze: None }
+        Self { root, out, base, snapshot, links: HashMap::new(), freeze: None, bytes: 0 }
     }
 
     fn run(mut self) -> io::Result<Snapshot> {

@@ -88,8 +88,8 @@ pub(super) fn is_applied(data: &Path) -> io::Result<bool> {
     Ok(numbered(&home(data)?.join(JOURNAL))?.is_empty())
 }
 
-/// Applies the committed rounds. No container may use the copy.
-pub(super) fn apply(data: &Path) -> io::Result<()> {
+/// Applies the committed rounds with [`unpack`] or [`unpack_into_reserve`]. No container may use the copy.
+pub(super) fn apply(data: &Path, unpack: fn(&mut dyn Read, &Path) -> io::Result<()>) -> io::Result<()> {
     for (_, round) in numbered(&home(data)?.join(JOURNAL))? {
         for (_, segment) in numbered(&round)? {
             unpack(&mut File::open(&segment)?, data)?;
@@ -113,6 +113,11 @@ pub(super) fn clear(data: &Path) -> io::Result<()> {
 pub(super) fn unpack(segment: &mut dyn Read, data: &Path) -> io::Result<()> {
     let archive = Guarded::new(zstd::Decoder::new(segment)?, data);
     unpack_volume(archive, data, false).map_err(|error| io::Error::other(describe(&error)))
+}
+
+/// Like [`unpack`], but may use the space that is left to tasks: for a copy that becomes a task's volume.
+pub(super) fn unpack_into_reserve(segment: &mut dyn Read, data: &Path) -> io::Result<()> {
+    unpack_volume(zstd::Decoder::new(segment)?, data, false).map_err(|error| io::Error::other(describe(&error)))
 }
 
 /// Waits until the file system of a volume has all its writes on the disk.

@@ -30,7 +30,11 @@ impl Moves {
     /// Turns the copy of a volume into the volume.
     pub(super) async fn promote(&self, name: &String, identity: Identity) -> Result<(), MoveError> {
         self.check_unused(&copy_name(name)).await?;
-        self.apply_journals([name].into_iter()).await?;
+        if let Some(copy) = self.path_of(&copy_name(name)).await?
+            && marker::read(&copy)?.copy.is_some()
+        {
+            blocking(move || journal::apply(&copy, journal::unpack_into_reserve)).await?;
+        }
         let _clearing = self.clearing.lock().await;
         self.reuse_emptied(&[name.clone()].into());
         if self.hidden().contains(name) {

@@ -85,7 +85,7 @@ impl Moves {
             }
         }
         if !pending.is_empty() {
-            blocking(move || pending.iter().try_for_each(|data| journal::apply(data))).await?;
+            blocking(move || pending.iter().try_for_each(|data| journal::apply(data, journal::unpack))).await?;
             self.refresh();
         }
         Ok(())

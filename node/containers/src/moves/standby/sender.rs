@@ -191,7 +191,7 @@ impl Round {
             captured.push(FrozenChanges::capture(&source.data, &source.sent, deadline, *scratch, out)?);
         }
         for source in &self.sources {
-            if let Some(path) = find_changed(&source.data, since)? {
+            if let Some(path) = find_changed(&source.data, since, deadline)? {
                 return Err(io::Error::other(format!(
                     "{path} in volume {} changed during the pause: a container has just started, or a program of the \
                      node itself writes there",

@@ -47,12 +47,14 @@ impl Moves {
     async fn work(self: &Arc<Self>, reports: watch::Sender<VolumeReports>) {
         let mut changes = self.changed.subscribe();
         let mut jobs = Vec::new();
+        let mut has_warned = false;
         loop {
             let mut wake = Instant::now() + REFRESH_INTERVAL;
             // Before the inventory, which then shows all that these jobs did.
             let ended: Vec<Job> = jobs.extract_if(.., |job: &mut Job| job.task.is_finished()).collect();
             match (self.standby_plan(), self.inventory().await) {
                 (Some(plan), Ok(inventory)) => {
+                    has_warned = false;
                     let steps = plan.steps(&inventory);
                     let current = self.reports(&inventory, &steps, |name| {
                         plan.records.contains_key(name) || plan.policy(name).is_some()
@@ -61,6 +63,10 @@ impl Moves {
                     wake = self.start_jobs(steps, &mut jobs, ended).map_or(wake, |due| due.min(wake));
                 }
                 (None, Ok(_)) => {}
+                (Some(plan), Err(error)) if !has_warned && !plan.records.is_empty() => {
+                    has_warned = true;
+                    tracing::warn!(%error, "failed to read the volumes of this node; promotions wait for that");
+                }
                 (_, Err(error)) => tracing::debug!(%error, "failed to list the standby copies of this node"),
             }
             let _ = tokio::time::timeout_at(wake.into(), changes.changed()).await;

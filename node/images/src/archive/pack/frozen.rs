@@ -88,14 +88,18 @@ fn clone(file: &File, scratch: &Path) -> io::Result<File> {
     Ok(clone)
 }
 
-/// Returns the path of a file or directory of a volume that has changed since a time, if there is one.
-pub fn find_changed(volume: &Path, since: SystemTime) -> io::Result<Option<String>> {
+/// Returns the path of a file or directory of a volume that has changed since a time, if there is one. Fails with
+/// [`io::ErrorKind::TimedOut`] after `deadline`.
+pub fn find_changed(volume: &Path, since: SystemTime, deadline: Instant) -> io::Result<Option<String>> {
     let root = open(volume)?;
     let since = since.duration_since(UNIX_EPOCH).unwrap_or_default();
     // A time in the future is from before the clock was set back.
     let is_recent = |time: Duration| time > since && UNIX_EPOCH.elapsed().is_ok_and(|now| time <= now);
     let mut remaining = vec![b".".to_vec()];
     while let Some(path) = remaining.pop() {
+        if Instant::now() > deadline {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
         let directory = open_beneath(&root, &path)?;
         for entry in Dir::read_from(&directory)? {
             let entry = entry?;

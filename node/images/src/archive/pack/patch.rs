@@ -13,6 +13,9 @@ use super::{
     header, read_padded,
 };
 
+/// Upper bound on the lengths of a volume's files. Their hashes take a thousandth of that in memory.
+const VOLUME_BYTES_MAX: u64 = 2 << 40;
+
 static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
 fn stamp(status: &Stat) -> (u64, i64, u64) {
@@ -25,6 +28,7 @@ impl<W: Write> Packer<'_, W> {
         let known = self.base.and_then(|base| base.files.get(path));
         let unchanged = known.filter(|version| version.stamp == Some(stamp(status)));
         self.snapshot.files.extend(unchanged.map(|version| (path.to_owned(), version.clone())));
+        self.bytes += unchanged.map_or(0, |_| status.st_size.cast_unsigned());
         unchanged.is_some()
     }
 
@@ -49,6 +53,11 @@ impl<W: Write> Packer<'_, W> {
     /// Sends the blocks of a file that differ from the receiver's. Blocks that the receiver lacks are zero there.
     pub(super) fn patch(&mut self, changed: ChangedFile) -> io::Result<()> {
         let size = changed.status.st_size.cast_unsigned();
+        self.bytes += size;
+        if self.bytes > VOLUME_BYTES_MAX {
+            let path = String::from_utf8_lossy(&changed.path);
+            return Err(io::Error::other(format!("with {path}, the files of the volume are longer than 2 TiB")));
+        }
         let base = self.base.and_then(|base| base.files.get(&changed.path));
         let known = base.map_or(&[][..], |version| &version.blocks);
         let head = |is_new: bool| [&size.to_le_bytes()[..], &[u8::from(is_new)]].concat();

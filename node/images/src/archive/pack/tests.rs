@@ -183,11 +183,21 @@ fn a_change_during_a_pause_is_found() {
     fs::create_dir(pair.from("deep")).unwrap();
     fs::write(pair.from("deep/file"), "a").unwrap();
     let since = std::time::SystemTime::now();
-    assert_eq!(find_changed(&pair.from(""), since).unwrap(), None);
+    let deadline = std::time::Instant::now() + Duration::from_secs(600);
+    assert_eq!(find_changed(&pair.from(""), since, deadline).unwrap(), None);
     while fs::metadata(pair.from("deep/file")).unwrap().modified().unwrap() <= since {
         fs::write(pair.from("deep/file"), "b").unwrap();
     }
-    assert_eq!(find_changed(&pair.from(""), since).unwrap().as_deref(), Some("./deep/file"));
+    assert_eq!(find_changed(&pair.from(""), since, deadline).unwrap().as_deref(), Some("./deep/file"));
+}
+
+#[test]
+fn a_huge_sparse_file_is_refused_by_name() {
+    let volume = tempfile::tempdir().unwrap();
+    fs::File::create(volume.path().join("holes")).unwrap().set_len(3 << 40).unwrap();
+    let base = Snapshot::default();
+    let packer = Packer::new(open(volume.path()).unwrap(), Some(&base), TarWriter::new(io::sink(), Vec::new()));
+    assert!(packer.run().is_err_and(|error| error.to_string().contains("with holes, the files")));
 }
 
 #[test]

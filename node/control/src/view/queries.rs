@@ -50,9 +50,10 @@ impl View {
     }
 
     /// Returns whether no suspicion was raised or refuted for a while, and no more peers are suspect than alive.
+    /// One may always be, or a busy manager would wait for its only worker for ever.
     fn is_steady(&self, now: Time) -> bool {
         let count = |health| self.peers.values().filter(|peer| peer.health == health).count();
-        now.since(self.last_flap) >= STEADY_MIN && count(Health::Suspect) <= count(Health::Alive)
+        now.since(self.last_flap) >= STEADY_MIN && count(Health::Suspect) <= count(Health::Alive).max(1)
     }
 
     /// Returns whether this node currently hears a majority of the voters. One that does not may be cut off: it

@@ -421,14 +421,14 @@ fn many_slightly_late_ticks_are_an_overload() {
     assert!(ticks(100, 26_000));
 }
 
-/// Runs a view of five nodes for a minute, with every tick 40 ms late. Node 2 dies after 20 s. Returns how many seconds
+/// Runs a view of a cluster for a minute, with every tick 40 ms late. Node 2 dies after 20 s. Returns how many seconds
 /// later it has failed. `is_heard` says which of the others is heard at which millisecond.
-fn verdict_of_a_busy_node(is_heard: impl Fn(u128, u64) -> bool) -> Option<u64> {
+fn verdict_of_a_busy_node(nodes: u128, is_heard: impl Fn(u128, u64) -> bool) -> Option<u64> {
     let mut view = View::new(id(1), Time(0));
-    view.handle_event(Event::Members((1..=5).map(id).collect()), Time(0));
-    (2..=5).for_each(|node| view.handle_event(Event::Connected { node: id(node) }, Time(0)));
+    view.handle_event(Event::Members((1..=nodes).map(id).collect()), Time(0));
+    (2..=nodes).for_each(|node| view.handle_event(Event::Connected { node: id(node) }, Time(0)));
     (140..60_000).step_by(140).find_map(|now| {
-        for node in (2..=5).filter(|node| now < 20_000 || (*node != 2 && is_heard(*node, now))) {
+        for node in (2..=nodes).filter(|node| now < 20_000 || (*node != 2 && is_heard(*node, now))) {
             view.handle_event(Event::FrameReceived { node: id(node) }, Time(now));
         }
         view.handle_event(Event::Tick, Time(now));
@@ -453,9 +453,14 @@ fn verdict_of_a_busy_node(is_heard: impl Fn(u128, u64) -> bool) -> Option<u64> {
 
 #[test]
 fn a_busy_node_with_stable_links_still_declares_failures() {
-    assert_eq!(verdict_of_a_busy_node(|_, _| true), Some(11));
-    assert_eq!(verdict_of_a_busy_node(|node, now| node != 3 || now % 6000 < 3000), None, "another one comes and goes");
-    assert_eq!(verdict_of_a_busy_node(|node, _| node == 5), None, "most are silent");
+    assert_eq!(verdict_of_a_busy_node(5, |_, _| true), Some(11));
+    assert_eq!(
+        verdict_of_a_busy_node(5, |node, now| node != 3 || now % 6000 < 3000),
+        None,
+        "another one comes and goes"
+    );
+    assert_eq!(verdict_of_a_busy_node(5, |node, _| node == 5), None, "most are silent");
+    assert!(verdict_of_a_busy_node(2, |_, _| true).is_some_and(|seconds| seconds >= 10), "its only peer");
 }
 
 #[test]

@@ -99,7 +99,7 @@ fn decide(session: &Session, exchange: &mut Exchange, request: Request<Incoming>
     let client = session.peer.resolve(&head.headers, &router.trusted_proxies);
     exchange.admit(route, client.address, &host, &head)?;
     if route.config.https && client.scheme == Scheme::Http {
-        return redirect(&host, router.https_port, &head.uri).map(Decision::Respond);
+        return redirect(&host, &head.uri).map(Decision::Respond);
     }
     if !route.config.path.is_empty() && target::has_parent_segment(path) {
         return Err(Error::BadRequest("the path must not contain a '..' segment"));
@@ -141,12 +141,11 @@ fn finish(
     response.map(|content| ResponseBody::new(if is_head { Content::Empty } else { content }, exchange))
 }
 
-fn redirect(host: &str, port: Option<u16>, uri: &Uri) -> Result<Response<Content>, Error> {
-    let port = port.filter(|port| *port != 443).map(|port| format!(":{port}")).unwrap_or_default();
+fn redirect(host: &str, uri: &Uri) -> Result<Response<Content>, Error> {
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     Response::builder()
         .status(StatusCode::PERMANENT_REDIRECT)
-        .header(LOCATION, format!("https://{host}{port}{}{query}", uri.path()))
+        .header(LOCATION, format!("https://{host}{}{query}", uri.path()))
         .body(Content::Empty)
         .map_err(|_| Error::BadRequest("the path contains control characters"))
 }

@@ -21,7 +21,6 @@ pub(crate) struct Router {
     pub(crate) challenges: BTreeMap<String, String>,
     pub(crate) trusted_proxies: TrustedProxies,
     pub(crate) proxy_protocol: bool,
-    pub(crate) https_port: Option<u16>,
 }
 
 #[derive(Default)]
@@ -44,7 +43,7 @@ pub(crate) struct ActiveRoute {
 impl Router {
     /// Indexes a table. Backends that `previous` has too keep their state and their connections.
     pub(crate) fn new(table: Table, previous: &Self, workers: usize, metrics: &Metrics, now: Instant) -> Self {
-        let Table { routes, certificates, challenges, trusted_proxies, proxy_protocol, https_port } = table;
+        let Table { routes, certificates, challenges, trusted_proxies, proxy_protocol } = table;
         let mut hosts: HashMap<String, VirtualHost> = HashMap::new();
         let mut all = HashMap::new();
         for mut config in routes {
@@ -69,7 +68,7 @@ impl Router {
             host.routes.entry(route.config.path.clone()).or_insert_with(|| Arc::new(route));
         }
         let trusted_proxies = TrustedProxies(trusted_proxies);
-        Self { hosts, upstreams: all, challenges, trusted_proxies, proxy_protocol, https_port }
+        Self { hosts, upstreams: all, challenges, trusted_proxies, proxy_protocol }
     }
 
     /// Closes the pools of backends that `next` does not have, and wakes the requests that wait for suspect ones.

@@ -21,8 +21,6 @@ pub struct Table {
     pub trusted_proxies: Vec<IpNet>,
     /// Whether trusted proxies may begin a connection with a PROXY protocol header.
     pub proxy_protocol: bool,
-    /// The port in redirects to HTTPS; `None` for 443.
-    pub https_port: Option<u16>,
 }
 
 /// A host and a path prefix, and the backends that serve them.

@@ -107,7 +107,6 @@ fn convert(table: &HttpTable, certificates: Certificates, here: NodeId) -> Table
         challenges: challenges.clone(),
         trusted_proxies: settings.trusted_ranges().flat_map(|(address, prefix)| IpNet::new(address, prefix)).collect(),
         proxy_protocol: settings.proxy_protocol,
-        https_port: None,
     }
 }
 

@@ -37,6 +37,7 @@ const HTTP2: &str = "-c8 -m8";
 /// Number of threads that open connections.
 const CLIENTS: usize = 16;
 
+/// `SHOAL_CONNECTIONS` sets another number, for a machine that cannot open so many before the first times out.
 const IDLE_CONNECTIONS: usize = 10_000;
 
 /// The large table has this many further services, each with this many names.
@@ -180,13 +181,17 @@ impl Bench<'_> {
 
     /// Returns by how much a proxy grows for connections that are kept after one request with HTTP/1.1.
     fn idle_megabytes(&self, proxy: &Proxy) -> Result<f64> {
+        let count = std::env::var("SHOAL_CONNECTIONS").map_or(Ok(IDLE_CONNECTIONS), |number| number.parse())?;
         let before = proxy.memory_kb()?;
-        let sockets = in_parallel(proxy, || (0..IDLE_CONNECTIONS / CLIENTS).map(|_| self.open(proxy)).collect())?;
+        let sockets = in_parallel(proxy, || (0..count / CLIENTS).map(|_| self.open(proxy)).collect())?;
         let growth = proxy.memory_kb()?.saturating_sub(before);
         for socket in sockets {
             socket.set_nonblocking(true)?;
             let is_open = socket.peek(&mut [0]).is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
-            ensure!(is_open, "an idle connection was closed; raise the hard limit on open files (ulimit -Hn)");
+            ensure!(
+                is_open,
+                "an idle connection timed out or was evicted; lower SHOAL_CONNECTIONS, or raise ulimit -Hn"
+            );
         }
         Ok(growth as f64 * 1024.0 / 1e6)
     }

@@ -1,6 +1,6 @@
 //! The bypass: a second connection between two managers, on which renewals of leases overtake bulk data.
 //!
-//! Yamux serves its streams in turn, so a message waits for 16 KiB of each busy one. While a link has a backlog,
+//! Yamux serves its streams in turn, so a message waits for 16 KiB of each busy one. While a link is busy,
 //! renewals are *copied* to its bypass. Leases tolerate repeated and reordered messages, and a broken bypass loses
 //! nothing.
 

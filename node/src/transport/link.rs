@@ -408,7 +408,12 @@ impl Link {
     }
 
     pub(super) fn has_streams(&self) -> bool {
-        Arc::strong_count(&self.activity) > 1
+        self.streams() > 0
+    }
+
+    /// Returns the number of open streams beside the control stream.
+    pub(super) fn streams(&self) -> usize {
+        Arc::strong_count(&self.activity) - 1
     }
 
     async fn write(self: Arc<Self>, mut writer: WriteHalf<PeerStream>, mut queues: Queues) {

@@ -9,6 +9,10 @@ use shoal_protocol::{Level, NodeId};
 use super::link::Link;
 use super::{Priority, TransportHandle, bypass};
 
+/// Number of streams from which a link counts as busy even if its socket is empty, as it is before a burst or after the
+/// daemon has waited for the processor.
+const BUSY_STREAMS_MIN: usize = 4;
+
 impl TransportHandle {
     /// Queues a message for a linked node. Returns false and drops the message if there is no link, if the queue is
     /// full, or if the node runs a version that does not know such a message. Never waits.
@@ -52,7 +56,7 @@ impl TransportHandle {
         if link.peer.dialled && link.bypass.take_dial() {
             self.shared.change(|changes| changes.bypasses.extend([link.node()]));
         }
-        if self.shared.socket_of(link).is_some_and(|socket| socket.has_backlog) {
+        if link.streams() >= BUSY_STREAMS_MIN || self.shared.socket_of(link).is_some_and(|socket| socket.has_backlog) {
             link.bypass.send(renewal);
         }
     }

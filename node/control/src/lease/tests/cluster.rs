@@ -232,6 +232,11 @@ impl Cluster {
         }
         let is_slow = self.loss_percent > 0 && self.random.random_range(0..20) == 0;
         let delay = self.random.random_range(if is_slow { 100..4000 } else { 1..20 });
+        // A message that is slow on its link may have a quick copy on the link's bypass.
+        if is_slow && self.sent.is_multiple_of(2) {
+            self.sent += 1;
+            self.flying.insert((self.real + 1, self.sent), (from, to, message.clone()));
+        }
         self.sent += 1;
         self.flying.insert((self.real + delay, self.sent), (from, to, message));
     }

@@ -31,11 +31,14 @@ pub(super) async fn call_peer(
     Ok(response.map(axum::body::Body::new))
 }
 
-/// Returns true if a peer may send this request. Any node may drain or resume itself, and read links, usage, network
-/// checks, layers by digest, the built images of its tasks, the list of volumes, volumes offered to it or of which it
-/// is the standby, and task logs (a worker only those of its own services). Managers may also list and load images,
-/// manage volumes, and exec, attach or copy files in task containers, and read this node's problems. Everything else goes through the replicated state
-/// or a lease holder.
+/// Returns true if a peer may send this request. Everything else goes through the replicated state or a lease holder.
+///
+/// Any node may drain or resume itself. It may read links, usage, network checks, layers by digest, the built images of
+/// its tasks, the list of volumes, volumes that are offered to it or of which it is the standby, and task logs (a
+/// worker only those of its own services).
+///
+/// A manager may also read this node's problems, list and load images, manage volumes, and exec, attach or copy files
+/// in task containers.
 fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
     let task_route = path.strip_prefix("/tasks/").and_then(|rest| rest.split_once('/')).map(|(_, what)| what);
     let is_exec =

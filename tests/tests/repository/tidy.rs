@@ -296,7 +296,7 @@ fn tests_that_prove_something_about_security_exist() {
     let is_guard = |line: &str| line.starts_with("/// Guards against ");
     let is_test = |line: &str| line == "#[test]" || line == "#[tokio::test]";
     let guards = lines.windows(2).filter(|pair| is_guard(pair[0]) && (is_guard(pair[1]) || is_test(pair[1])));
-    assert_eq!(guards.count(), 20, "a test of an advisory is gone, or a new one has to be counted here");
+    assert_eq!(guards.count(), 21, "a test of an advisory is gone, or a new one has to be counted here");
     expect_none(findings);
 }
 

@@ -111,7 +111,7 @@ fn panes_are_reached_by_number_and_by_tab() {
     assert_eq!(state.pane(), Pane::Services);
     for (keys, want) in [
         ("1", Pane::Nodes),
-        ("6", Pane::Events),
+        ("7", Pane::Routes),
         ("\t", Pane::Nodes),
         ("\t\t", Pane::Tasks),
         ("l", Pane::Leases),

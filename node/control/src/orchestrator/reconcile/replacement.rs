@@ -36,7 +36,7 @@ impl Reconciler<'_, '_> {
         (node.ready && !fits).then_some("its node does not satisfy the constraints any more")
     }
 
-    /// Returns the node to which a rebalancing moves the running task of a slot, or the reason why that node refuses it.
+    /// Returns the node to which a rebalancing moves the running task of a slot, or why that node refuses it.
     pub(super) fn rebalance_target(&self, slot: &Slot) -> Option<Result<NodeId, String>> {
         let moving = self.desired.moving?;
         slot.current().find(|task| task.id == moving.task && self.keeps_running(task))?;

@@ -37,7 +37,7 @@ BESIDE_ENGINE='test(/^embedded::(names|firewalls)::/)'
 SEARCHES='test(/each_rule_is_needed|without_a_restarted_voters_wait/)'
 PURE='package(/^shoal-(protocol|control|identity|sim)$/)'
 # Tests that take several seconds each. They are not ignored, so plain Cargo runs them, but 'scripts/test quick' does not.
-SLOW='(package(shoal-sim) & test(/^(acme|clocks|recovery|standby|stars|storms|updates|writes)::/))
+SLOW='(package(shoal-sim) & test(/^(acme|clocks|rebalance|recovery|schedules|standby|stars|storms|updates|writes)::/))
   | test(/::(model|laws|faulty_disk|hostile|throughput)::|^moves::(standby::)?tests::|^tests::clock_skew::/)
   | test(/whatever_goes_wrong|addresses_spread_to_all_nodes|a_silent_peer_is_down|one_budget_limits_all/)'
 DATABASES=(databases postgresql-15 postgresql-client-15 redis-server redis-tools)

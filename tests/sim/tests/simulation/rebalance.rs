@@ -84,7 +84,7 @@ fn a_task_that_cannot_start_stops_the_rebalancing_and_no_other_task() {
 fn tasks_with_a_volume_stay() {
     let mut sim = crowded(|spec| {
         spec["Labels"] = json!({"shoal.patience": "0s"});
-        spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([{"Type": "volume", "Source": "a", "Target": "/a"}]);
+        spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([{"Type": "volume", "Source": "db", "Target": "/a"}]);
     });
     request(&mut sim);
     sim.run_for(Duration::from_secs(5));

@@ -17,6 +17,9 @@ const JOB: ServiceId = ServiceId(7);
 const HOUR_NANOS: u64 = 3_600_000_000_000;
 const TEN_YEARS: i64 = 87_648;
 
+/// Time in which the holder hears of a step of another clock, by a ping, and starts a run.
+const STEP_SECONDS: u64 = 35;
+
 /// Three managers, and a worker that runs the job. Its clock begins at 2023-11-14 22:13:21 UTC.
 struct Trial {
     sim: Sim,
@@ -139,7 +142,7 @@ fn summer_time_gives_one_run_in_the_night_of_either_change() {
         trial.pass(45);
         for hour in ["01", "02"] {
             trial.set_clocks(&format!("{day}T{hour}"));
-            trial.pass(8);
+            trial.pass(STEP_SECONDS);
         }
         assert_eq!(trial.times(), [want]);
     }
@@ -171,7 +174,7 @@ fn clocks_that_were_all_wrong_neither_block_nor_repeat_runs() {
     trial.pass(45);
     for hour in ["1999-01-01T00", "2023-11-14T22", "2033-01-01T00", "2023-11-14T22", "2023-11-14T23"] {
         trial.set_clocks(hour);
-        trial.pass(8);
+        trial.pass(STEP_SECONDS);
     }
     assert_eq!(trial.times(), ["2023-11-14T22:14:00Z", "2023-11-14T23:14:00Z", "2033-01-01T00:14:00Z"]);
     assert!(trial.status().contains("clocks went back from 2033-01-01"), "{}", trial.status());

@@ -147,6 +147,7 @@ run_containers() {
 part https 12 'real clusters: HTTP routes with real clients, and certificates from pebble' \
   node/proxy node/src/{certificates,ingress,runtime/https} {node/control,protocol}/src/http tests/front_door
 claims_modules front_door
+claims "(${filters[https]}) | test(/^acme::hundreds_of_names/)"
 run_https() {
   need curl curl
   need h2load nghttp2-client

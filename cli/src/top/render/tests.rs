@@ -31,7 +31,10 @@ fn text(terminal: &Terminal<TestBackend>) -> String {
 #[test]
 fn every_pane_is_drawn() {
     let mut state = state();
-    let later = Snapshot { at: NOW + 1_000_000_000, ..snapshot() };
+    let mut later = Snapshot { at: NOW + 1_000_000_000, ..snapshot() };
+    let routes = r#"[{"Host": "a.test", "Service": "web", "Backends": 2, "Issuer": "CA", "NotAfter": 1, "DaysLeft": 89},
+        {"Host": "b.test", "Path": "/api", "Service": "db", "Problem": "b.test does not resolve"}]"#;
+    later.status.routes = serde_json::from_str(routes).unwrap();
     state.apply_snapshot(later, NOW + 1_000_000_000);
     state.apply_event(event(NOW - 4_000_000_000, "web"), NOW);
     state.apply_event(event(NOW - 2_000_000_000, "db"), NOW);
@@ -43,7 +46,7 @@ fn every_pane_is_drawn() {
         vec![NodeUsage { tasks: vec![task], ..NodeUsage::default() }]
     };
     state.apply_usages(Usages::default().next(used(1_000, 0)).next(used(2_000, 250)), NOW);
-    for (key, pane) in "123456".chars().zip(Pane::ALL) {
+    for (key, pane) in "1234567".chars().zip(Pane::ALL) {
         state.press(Key::Char(key));
         let name = pane.name().to_lowercase();
         snapshot::check(&format!("top/{name}.txt"), &text(&picture(&mut state, 110, 26, true)));

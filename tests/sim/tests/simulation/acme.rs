@@ -94,7 +94,8 @@ impl World {
     }
 
     fn kill_holder(&mut self) {
-        self.sim.crash(self.holder, false);
+        // The whole machine: the check for tasks that run twice dates them by wall clocks, which are wrong here.
+        self.sim.crash(self.holder, true);
         if let Some(down) = self.down.replace(self.holder) {
             self.sim.start(down);
         }
@@ -237,6 +238,7 @@ fn a_name_behind_nat_gets_its_certificate_although_the_self_check_fails() {
 }
 
 #[test]
+#[ignore = "makes thousands of writes"]
 fn hundreds_of_names_stay_within_the_limits_of_the_account_and_the_domain() {
     let names =
         (0..60).map(|number| format!("{number}.a.test")).chain((0..260).map(|number| format!("n{number}.test")));

@@ -64,10 +64,16 @@ pub(crate) async fn run(client: &Client, args: PromoteArgs) -> Result<(), CliErr
     if !args.yes && !confirm("Promote it?")? {
         return Err(CliError::Failed("volume promote has been cancelled".to_owned()));
     }
+    // If the copy is beside the volume, only their identifiers tell the former tasks from the new ones.
+    let mut former = Vec::new();
+    for name in planned.services.iter().filter(|_| !args.detach) {
+        former.extend(placed_tasks(client, name).await?.into_iter().map(|task| task.id));
+    }
     let promoted: Promotion = client.post(&path, &json!({"Force": args.force, "ToID": planned.to_id})).await?;
     for name in promoted.services.iter().filter(|_| !args.detach) {
         let service: Service = client.get(&format!("/services/{}", escape(name))).await?;
-        wait_for_replan(client, &service.id, &promoted.to_id).await?;
+        wait_for_replan(client, &service.id, |task| task.node_id != promoted.to_id || former.contains(&task.id))
+            .await?;
         if !service.spec.mode.is_job() {
             progress::wait(client, &service.id, name, Intent::Update, args.quiet).await?;
         }
@@ -75,12 +81,18 @@ pub(crate) async fn run(client: &Client, args: PromoteArgs) -> Result<(), CliErr
     Ok(())
 }
 
-/// Waits until a service wants no task on another node. Before that, it may look as if it had converged.
-async fn wait_for_replan(client: &Client, service: &str, node: &str) -> Result<(), CliError> {
+/// Returns the tasks of a service that should run and have a node.
+async fn placed_tasks(client: &Client, service: &str) -> Result<Vec<Task>, CliError> {
     let path = format!("/tasks?filters={}", escape(&json!({"service": [service]}).to_string()));
-    let is_left = |task: &Task| task.desired_state <= TaskState::Running && !["", node].contains(&&*task.node_id);
+    let mut tasks: Vec<Task> = client.get(&path).await?;
+    tasks.retain(|task| task.desired_state <= TaskState::Running && !task.node_id.is_empty());
+    Ok(tasks)
+}
+
+/// Waits until a service wants none of its former tasks. Before that, it may look as if it had converged.
+async fn wait_for_replan(client: &Client, service: &str, is_former: impl Fn(&Task) -> bool) -> Result<(), CliError> {
     let began = Instant::now();
-    while client.get::<Vec<Task>>(&path).await?.iter().any(is_left) {
+    while placed_tasks(client, service).await?.iter().any(&is_former) {
         if began.elapsed() > REPLAN_TIMEOUT {
             return Err(CliError::Failed("the copy is promoted, but no task has moved: see 'shoal status'".to_owned()));
         }

@@ -37,7 +37,9 @@ impl Pin {
         for record in records_of(store, service, spec) {
             let destination = move_destination(store, record).filter(|_| facts.is_up(record.primary));
             nodes.push(outage(facts, record).map_or(Ok(destination.unwrap_or(record.primary)), Err));
-            allowed.insert(record.name.clone(), destination.into_iter().chain(owners(store, record)).collect());
+            // A copy beside its volume can take over only once the tasks there have ended.
+            let stay = destination.into_iter().chain(owners(store, record));
+            allowed.insert(record.name.clone(), stay.filter(|_| !is_being_promoted(store, record)).collect());
         }
         for name in spec.mounted_copies() {
             nodes.push(node_with_copy(store, name));

@@ -43,12 +43,15 @@ fn kill_and_promote(lab: &Lab) -> Result<()> {
     fs::create_dir(&out)?;
     prepare(lab)?;
     let mount = format!("--mount=type=bind,source={},target=/out", out.display());
-    KINDS.iter().try_for_each(|kind| create(lab, kind, "write", &["--standby=1s", "--env=BUFFERS=256kB", &mount]))?;
+    KINDS.iter().try_for_each(|kind| create(lab, kind, "write", &["--env=BUFFERS=256kB", &mount]))?;
+    let all_write = || Ok(KINDS.iter().all(|kind| out.join(kind).exists()));
+    wait_until("all databases are initialised", WAIT * 3, all_write)?;
+    KINDS.iter().try_for_each(|kind| shoal(lab, &format!("service update -d --standby 1s {kind}")).map(drop))?;
     let mut promised: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for round in 0..2 * rounds {
         let primary = lab.node(2 + round % 2);
         let standby = lab.node(3 - round % 2);
-        wait_until("all databases write", WAIT, || Ok(KINDS.iter().all(|kind| out.join(kind).exists())))?;
+        wait_until("all databases write", WAIT, all_write)?;
         wait_for_copies(lab, 2 * KINDS.len(), WAIT)?;
         for aside in shoal(lab, "volume ls -q -f label=shoal.set-aside")?.lines() {
             shoal(lab, &format!("volume rm {aside}"))?;

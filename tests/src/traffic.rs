@@ -4,6 +4,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,6 +19,10 @@ use crate::http;
 
 /// Linux's default. It is set on each socket, so that figures do not depend on the machine's choice.
 const CONGESTION_CONTROL: &str = "cubic";
+
+/// Upper bound on the unsent bytes of a socket. Many flows that each filled megabytes at their start would take the
+/// processor from the daemons.
+const UNSENT_BYTES_MAX: libc::c_int = 128 << 10;
 
 const CONNECT_WAIT: Duration = Duration::from_secs(20);
 
@@ -83,6 +88,12 @@ fn configure(stream: TcpStream) -> Result<TcpStream> {
     set_tcp_congestion(&stream, CONGESTION_CONTROL).context("choose the congestion control")?;
     // Unsent data are discarded at the end, or they would take the link from the next measurement.
     set_socket_linger(&stream, Some(Duration::ZERO))?;
+    let limit = std::ptr::from_ref(&UNSENT_BYTES_MAX).cast();
+    let length = size_of_val(&UNSENT_BYTES_MAX) as libc::socklen_t;
+    // SAFETY: the socket is open, and the kernel reads `length` bytes of a constant.
+    if unsafe { libc::setsockopt(stream.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, limit, length) } != 0 {
+        return Err(io::Error::last_os_error()).context("limit the unsent bytes");
+    }
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(STALL_MAX))?;
     Ok(stream)

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use shoal_images::archive::{Snapshot, pack_changes, stream_from_writer};
+use shoal_images::archive::{Snapshot, pack_changes_unbounded, stream_from_writer};
 use shoal_protocol::NodeId;
 
 use super::{MoveError, Moves, Record, Stage, TarStream, Ticket};
@@ -147,7 +147,7 @@ impl Moves {
         let moves = self.clone();
         let ticket = ticket.to_owned();
         let files = stream_from_writer(move |out| {
-            let packed = pack_changes(&volume.path, &snapshot, out);
+            let packed = pack_changes_unbounded(&volume.path, &snapshot, out);
             let (snapshot, result) =
                 packed.map_or_else(|error| (None, Err(error)), |snapshot| (Some(snapshot), Ok(())));
             // If the offer has ended or a newer copy has begun, the result of this copy is ignored.

@@ -57,6 +57,10 @@ const KEEPALIVE_BYTES: u64 = 64 << 20;
 /// seconds, and an asynchronous write ends after it has set the time.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
+/// Upper bound on the lengths of the files of a volume with a standby. Their hashes take a thousandth of that in
+/// memory, and a container can create a sparse file of any length.
+const STANDBY_BYTES_MAX: u64 = 2 << 40;
+
 /// A file in which a container differs from its image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
@@ -103,6 +107,11 @@ pub fn pack_entry(directory: OwnedFd, name: &[u8], out: impl Write) -> io::Resul
 /// Writes the changes since `snapshot`, and returns the new snapshot.
 pub fn pack_changes(volume: &Path, snapshot: &Snapshot, out: impl Write) -> io::Result<Snapshot> {
     Packer::new(open(volume)?, Some(snapshot), TarWriter::new(out, Vec::new())).run()
+}
+
+/// Like [`pack_changes`], for a volume of any size. That suits a move, which only an operator starts.
+pub fn pack_changes_unbounded(volume: &Path, snapshot: &Snapshot, out: impl Write) -> io::Result<Snapshot> {
+    Packer { bytes_max: u64::MAX, ..Packer::new(open(volume)?, Some(snapshot), TarWriter::new(out, Vec::new())) }.run()
 }
 
 /// Writes changed files of a container as a layer. Source: OCI image specification 1.1, "Whiteouts".
@@ -158,12 +167,13 @@ struct Packer<'a, W: Write> {
     freeze: Option<Freeze<'a>>,
     /// The sum of the lengths of the files in `snapshot`.
     bytes: u64,
+    bytes_max: u64,
 }
 
 impl<'a, W: Write> Packer<'a, W> {
     fn new(root: OwnedFd, base: Option<&'a Snapshot>, out: TarWriter<W>) -> Self {
         let snapshot = base.map_or_else(Snapshot::default, Snapshot::successor);
-        Self { root, out, base, snapshot, links: HashMap::new(), freeze: None, bytes: 0 }
+        Self { root, out, base, snapshot, links: HashMap::new(), freeze: None, bytes: 0, bytes_max: STANDBY_BYTES_MAX }
     }
 
     fn run(mut self) -> io::Result<Snapshot> {

@@ -13,9 +13,6 @@ use super::{
     header, read_padded,
 };
 
-/// Upper bound on the lengths of a volume's files. Their hashes take a thousandth of that in memory.
-const VOLUME_BYTES_MAX: u64 = 2 << 40;
-
 static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
 fn stamp(status: &Stat) -> (u64, i64, u64) {
@@ -54,7 +51,7 @@ impl<W: Write> Packer<'_, W> {
     pub(super) fn patch(&mut self, changed: ChangedFile) -> io::Result<()> {
         let size = changed.status.st_size.cast_unsigned();
         self.bytes += size;
-        if self.bytes > VOLUME_BYTES_MAX {
+        if self.bytes > self.bytes_max {
             let path = String::from_utf8_lossy(&changed.path);
             return Err(io::Error::other(format!("with {path}, the files of the volume are longer than 2 TiB")));
         }

@@ -151,7 +151,8 @@ impl ContextStore {
             self.set_current(DEFAULT)?;
         }
         let directory = self.path(name).with_file_name("");
-        fs::remove_dir_all(&directory).map_err(|error| failed("remove", &directory, &error))
+        let removed = fs::remove_file(self.path(name)).and_then(|()| fs::remove_dir(&directory));
+        removed.map_err(|error| failed("remove", &directory, &error))
     }
 
     fn lock(&self) -> io::Result<fs::File> {

@@ -175,7 +175,7 @@ pub enum Write {
         /// The step that the caller read.
         before: Option<Rebalance>,
         /// The next step.
-        after: Rebalance,
+        after: Box<Rebalance>,
     },
     /// Stores what the webhook has been told. Needs [`Level::ALERTS`].
     RecordAlerts {

@@ -79,7 +79,12 @@ impl Rebalancer {
                 None | Some((_, RebalanceState::Completed | RebalanceState::Failed(_))) => None,
             };
             if let Some(after) = after.filter(|after| after.moving().is_none_or(|moving| busy.insert(moving.to))) {
-                writes.push(Write::Rebalance { id, version: object.index, before: object.rebalance.clone(), after });
+                writes.push(Write::Rebalance {
+                    id,
+                    version: object.index,
+                    before: object.rebalance.clone(),
+                    after: after.into(),
+                });
             }
         }
         writes

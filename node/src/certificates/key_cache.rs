@@ -56,8 +56,5 @@ pub fn store(data_dir: &Path, bundles: &Bundles) -> io::Result<()> {
 
 /// Removes all copies.
 pub fn clear(data_dir: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(data_dir.join(DIRECTORY)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
+    shoal_images::fs::remove_tree(&data_dir.join(DIRECTORY))
 }

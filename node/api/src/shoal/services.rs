@@ -51,7 +51,7 @@ pub(super) async fn rebalance(
     let after = active.map_or_else(|| Rebalance::new(true), |active| Rebalance { is_requested: true, ..active });
     if before.as_ref() != Some(&after) {
         api.backend
-            .write(Write::Rebalance { id, version: service.object.index, before: before.clone(), after })
+            .write(Write::Rebalance { id, version: service.object.index, before: before.clone(), after: after.into() })
             .await?;
         api.wait_until_service(id, |object| object.rebalance != before).await;
     }

@@ -44,7 +44,7 @@ fn status(sim: &Sim) -> RebalanceStatus {
 
 fn request(sim: &mut Sim) {
     let object = sim.hosts()[0].control().and_then(|control| control.store().service(WEB)).expect("it exists");
-    let write = Write::Rebalance { id: WEB, version: object.index, before: None, after: Rebalance::new(true) };
+    let write = Write::Rebalance { id: WEB, version: object.index, before: None, after: Rebalance::new(true).into() };
     sim.request(0, write);
     assert!(sim.run_until(Duration::from_secs(10), |sim| status(sim).moved.is_some()));
 }

@@ -132,11 +132,16 @@ impl Moves {
 
     async fn run_restore(&self, name: &str, archive: TarStream) -> Result<(), MoveError> {
         let clearing = self.clearing.lock().await;
+        let existing = self.volumes.volumes(false).await?.into_iter().find(|volume| volume.name == name);
+        // After a move, an empty volume remains hidden here for as long as ended containers refer to it.
+        let is_leftover = self.hidden().contains(name);
         self.reuse_emptied(&[name.to_owned()].into());
         if self.hidden().contains(name) {
             return Err(MoveError::Failed(format!("volume {name} is being moved")));
         }
-        if self.volumes(false).await?.iter().any(|volume| volume.name == name) {
+        if let Some(volume) = existing
+            && (!is_leftover || std::fs::read_dir(&volume.path)?.next().is_some())
+        {
             return Err(MoveError::Failed(format!(
                 "there is a volume {name} already, which stays as it is: restore this one under another name"
             )));

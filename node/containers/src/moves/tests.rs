@@ -560,6 +560,26 @@ async fn a_task_finds_all_that_the_one_before_it_wrote() {
 }
 
 #[tokio::test]
+async fn a_backup_is_restored_on_the_node_that_the_volume_has_left() {
+    let pair = Pair::running();
+    write(&pair, "one");
+    use_volume(&pair, Some(TaskId(1)));
+    pair.drivers[0].users.lock()[0].has_ended = true;
+    let from = pair.on(A).unwrap();
+    let to = pair.on(B).unwrap();
+    let _reported = Moves::watch(Some(&from), ReportedVolumes::new());
+    let ticket = from.offer("db", B).await.unwrap();
+    let mut progress = to.receive_volume("db", A, single_ticket(&ticket)).await.unwrap();
+    to.finish(&ticket).unwrap();
+    progress.wait_for(MoveProgress::is_finished).await.unwrap();
+    wait_until("the volume is emptied, and remains", async || from.lock().emptied.contains_key(&ticket)).await;
+
+    from.restore("db", to.archive("db").await.unwrap()).await.unwrap();
+    assert_eq!(read(&pair, A), "one");
+    assert!(from.restore("db", to.archive("db").await.unwrap()).await.is_err(), "now it has data");
+}
+
+#[tokio::test]
 async fn a_late_cleaner_leaves_the_files_of_a_task_alone() {
     let pair = Pair::running();
     write(&pair, "one");

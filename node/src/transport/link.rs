@@ -374,7 +374,7 @@ impl Link {
                 match take_message(&mut buffer) {
                     Ok(Some(received)) => {
                         let event = match received {
-                            Received::Known(message) => TransportEvent::Message { from, message },
+                            Received::Known(message) => TransportEvent::Message { from, message: *message },
                             Received::Unknown(number) => TransportEvent::Unknown { from, number },
                         };
                         if events.send(event).await.is_err() {
@@ -460,7 +460,7 @@ fn counted_silence(waited: Duration) -> Duration {
 /// A complete message.
 #[derive(Debug, PartialEq)]
 enum Received {
-    Known(PeerMessage),
+    Known(Box<PeerMessage>),
     /// The number of a message kind from a newer version. It is safe to skip.
     Unknown(u32),
 }
@@ -515,7 +515,7 @@ mod tests {
         buffer.extend_from_slice(&frame[..50]);
         assert_eq!(take_message(&mut buffer), Ok(None));
         buffer.extend_from_slice(&frame[50..]);
-        assert_eq!(take_message(&mut buffer), Ok(Some(Received::Known(PeerMessage::Gossip(vec![7; 100])))));
+        assert_eq!(take_message(&mut buffer), Ok(Some(Received::Known(PeerMessage::Gossip(vec![7; 100]).into()))));
         assert_eq!(take_message(&mut buffer), Ok(None));
         assert!(buffer.is_empty());
     }
@@ -532,7 +532,7 @@ mod tests {
         }
         assert_eq!(take_message(&mut buffer), Ok(Some(Received::Unknown(99))));
         let known = PeerMessage::Ping { digest: 5, clock: WallTime(0) };
-        assert_eq!(take_message(&mut buffer), Ok(Some(Received::Known(known))));
+        assert_eq!(take_message(&mut buffer), Ok(Some(Received::Known(known.into()))));
         assert!(buffer.is_empty());
     }
 

@@ -70,8 +70,8 @@ pub(crate) fn https(printer: &Printer, args: &LabArgs, rounds: usize) -> Result<
     bench.compare("https-h1", &proxies, |proxy| bench.h2load(proxy, HTTP1))?;
     bench.compare("https-h2", &proxies, |proxy| bench.h2load(proxy, HTTP2))?;
     bench.compare("https-new", &proxies, |proxy| bench.handshakes(proxy))?;
-    bench.compare("https-h1", &[tunnel], |proxy| bench.h2load(proxy, HTTP1))?;
-    bench.many_routes(&proxies[0])?;
+    bench.compare("https-h1", std::slice::from_ref(&tunnel), |proxy| bench.h2load(proxy, HTTP1))?;
+    bench.many_routes(&proxies[0], &tunnel)?;
     eprintln!("load average {}", load_average());
     Ok(())
 }
@@ -130,18 +130,22 @@ impl Bench<'_> {
     }
 
     /// Measures shoal in turns with one route and with 1,000 more.
-    fn many_routes(&self, shoal: &Proxy) -> Result<()> {
+    fn many_routes(&self, shoal: &Proxy, other: &Proxy) -> Result<()> {
         let services: Vec<String> = (0..SERVICES).map(|number| format!("s{number}")).collect();
         let last_host = format!("s{}-0.{HOST}", SERVICES - 1);
+        let hosts =
+            |service: &String| Vec::from_iter((0..NAMES_PER_SERVICE).map(|it| format!("{service}-{it}.{HOST}")));
         let mut one = Vec::new();
         let mut many = Vec::new();
         for _ in 0..self.rounds {
             one.push(sample(shoal, |proxy| self.h2load(proxy, HTTP1))?);
             for service in &services {
-                let hosts: Vec<_> = (0..NAMES_PER_SERVICE).map(|number| format!("{service}-{number}.{HOST}")).collect();
-                create(self.lab, service, &hosts.join(","), 0)?;
+                create(self.lab, service, &hosts(service).join(","), 0)?;
             }
-            self.wait_status(shoal, &last_host, Some(503))?;
+            // Installing the certificates is no cost of a request.
+            for host in services.iter().flat_map(hosts) {
+                [shoal, other].into_iter().try_for_each(|proxy| self.wait_status(proxy, &host, Some(503)))?;
+            }
             many.push(sample(shoal, |proxy| self.h2load(proxy, HTTP1))?);
             services
                 .iter()

@@ -219,6 +219,13 @@ run_schedules() {
 part backups 5 "the manual's backups with restic to S3 and SFTP, and the way back" docs/backup tests/stacks/backup
 claims_modules backups
 run_backups() {
+  need_backup_tools
+  build_image "${DATABASES[@]}"
+  build_image restic restic openssh-client curl jq
+  run_cluster
+}
+
+need_backup_tools() {
   local venv=target/backup-venv
   need restic restic
   if ! cmp -s tests/stacks/backup/requirements.txt "$venv/requirements.txt"; then
@@ -228,9 +235,21 @@ run_backups() {
     "$venv/bin/pip" install --quiet --disable-pip-version-check -r tests/stacks/backup/requirements.txt
     cp tests/stacks/backup/requirements.txt "$venv/"
   fi
+}
+
+part tutorial 6 'the commands of the tutorial and their output, on three machines in namespaces' \
+  docs/{backup,tutorial} tests/machine/{namespaces,tutorial} cli/src/commands/{machine,stack,volume}
+run_tutorial() {
+  prepare_labs
+  need buildah buildah
+  need curl curl
+  need openssl openssl
+  need pebble pebble
+  need sshd openssh-server
+  need_backup_tools
   build_image "${DATABASES[@]}"
-  build_image restic restic openssh-client curl jq
-  run_cluster
+  build_image tutorial python3{,.11}-minimal libpython3.11-{minimal,stdlib} python3-psycopg2 restic curl jq
+  stage 'the tutorial' timeout 1200 tests/machine/tutorial/run
 }
 
 part images 15 'real clusters: registries, shared layers, pruning, and starts that fail' \

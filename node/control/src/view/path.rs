@@ -81,7 +81,11 @@ impl Path {
     }
 
     pub(super) fn record_ping(&mut self, took: Duration) {
-        let is_contradiction = if self.far_round_trip().is_some() { took < FAR_MIN } else { took >= FAR_MIN * 2 };
+        let is_contradiction = match self.far_round_trip() {
+            // The measurement may have waited in a full queue, and busy daemons never answer as quickly as a LAN.
+            Some(round_trip) => took < FAR_MIN.max(round_trip * 3 / 4),
+            None => took >= FAR_MIN * 2,
+        };
         self.contradictions = [is_contradiction.then_some(took), self.contradictions[0]];
         if !is_contradiction && self.unanswered == 0 {
             self.attempts = 0;

@@ -129,7 +129,7 @@ fn a_node_that_is_never_dialled_keeps_a_silent_link_until_its_verdict() {
 #[test]
 fn a_path_that_changes_is_measured_again() {
     for (before, after, for_ms, want_s) in
-        [(LAN, FAR, 1200, 15), (BUSY, FAR, 1200, 15), (FAR, LAN, 1200, 1), (NAT, LAN, 10_000, 1)]
+        [(LAN, FAR, 1200, 15), (BUSY, FAR, 1200, 15), (FAR, LAN, 1200, 1), (FAR, BUSY, 1200, 1), (NAT, LAN, 10_000, 1)]
     {
         let mut judge = Judge::new(before);
         judge.hear(after, for_ms);

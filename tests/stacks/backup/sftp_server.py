@@ -10,7 +10,7 @@ from pathlib import Path
 import asyncssh
 
 
-async def serve(address, port):
+async def serve(address: str, port: int) -> None:
     host_key = asyncssh.generate_private_key("ssh-ed25519")
     client_key = asyncssh.generate_private_key("ssh-ed25519")
     server = await asyncssh.listen(

@@ -113,18 +113,19 @@ fn a_port_into_a_bridge_is_finished_by_the_next_attempt() {
     });
 }
 
-/// Counts the streams that are opened to other nodes.
-struct StreamCounter(Arc<AtomicUsize>);
+/// Counts the bytes that are sent to other nodes.
+struct ByteCounter(Arc<AtomicUsize>);
 
 #[async_trait::async_trait]
-impl Links for StreamCounter {
+impl Links for ByteCounter {
     fn addresses(&self, _node: NodeId) -> Vec<std::net::IpAddr> {
         Vec::new()
     }
 
     async fn open(&self, _node: NodeId) -> std::io::Result<Outgoing> {
-        self.0.fetch_add(1, Ordering::Relaxed);
-        Ok(Box::new(tokio::io::sink()))
+        let sent = self.0.clone();
+        let count = move |bytes: &[u8]| _ = sent.fetch_add(bytes.len(), Ordering::Relaxed);
+        Ok(Box::new(tokio_util::io::InspectWriter::new(tokio::io::sink(), count)))
     }
 }
 
@@ -133,8 +134,8 @@ impl Links for StreamCounter {
 fn parts_of_a_network_that_another_program_removes_come_back() {
     in_mount_namespace(async {
         let (node, driver) = Node::new().await?;
-        let opened = Arc::new(AtomicUsize::new(0));
-        node.overlay.set_links(StreamCounter(opened.clone()));
+        let sent = Arc::new(AtomicUsize::new(0));
+        node.overlay.set_links(ByteCounter(sent.clone()));
         let mut plans = [node.plan(1, "sleep 1000"), node.plan(2, "sleep 1000")];
         let mut networks = plan(&[(2, plans[0].task), (3, plans[1].task)]);
         node.overlay.apply(networks.clone());
@@ -146,9 +147,9 @@ fn parts_of_a_network_that_another_program_removes_come_back() {
         let ping = |last| run(&format!("nsenter --net --target {pid} busybox ping -c 1 -W 1 {}", address(last)));
         ping(3).context("the containers do not reach each other")?;
         let reaches_others = || {
-            let before = opened.load(Ordering::Relaxed);
+            let before = sent.load(Ordering::Relaxed);
             let _ = ping(200); // nobody answers
-            opened.load(Ordering::Relaxed) > before
+            sent.load(Ordering::Relaxed) > before
         };
         ensure!(reaches_others(), "no packet was sent to the other node");
 

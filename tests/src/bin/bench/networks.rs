@@ -174,7 +174,9 @@ fn serve_in_swarm(hosts: &Hosts, with_encryption: bool) -> Result<()> {
         let told = [format!("{VARIABLE}=swarm-{network}-{place}"), format!("PORT={port}")];
         let container = json!({"Image": IMAGE, "Env": told, "HostConfig": {"NetworkMode": network}});
         let created = ask(host, "/containers/create", &container)?;
-        ask(host, &format!("/containers/{}/start", text(&created, "Id")), &Value::Null)?;
+        let start = format!("/containers/{}/start", text(&created, "Id"));
+        // On a slow machine the engine may give up before Swarm has attached the container.
+        wait_for("a container of Swarm starts", START_WAIT, || ask(host, &start, &Value::Null).map(Some))?;
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use shoal_tests::http;
-use shoal_tests::wait::wait_until;
+use shoal_tests::wait::{patient, wait_until};
 
 use super::median;
 
@@ -89,7 +89,7 @@ pub(crate) fn measure(ways: &[Route], kind: Kind, rounds: usize) -> Result<Vec<M
         let way = &ways[index];
         let start = Instant::now();
         let busy = busy_seconds()?;
-        let measured = rate(way, kind, WINDOW).with_context(|| format!("{} {}", way.name, kind.name()))?;
+        let measured = rate(way, kind, patient(WINDOW)).with_context(|| format!("{} {}", way.name, kind.name()))?;
         samples[index].0.push(measured);
         samples[index].1.push((busy_seconds()? - busy) / (measured * start.elapsed().as_secs_f64()));
     }
@@ -153,6 +153,7 @@ fn rate_of_wrk(way: &Route, window: Duration) -> Result<f64> {
     let seconds = format!("-d{}s", window.as_secs());
     let start = |address: &SocketAddr| {
         let mut command = Command::new("wrk");
+        command.arg(format!("--timeout={}s", LIMIT.as_secs()));
         command.args(&limits).args([&seconds, &format!("http://{address}/health")]);
         command.stdout(Stdio::piped()).spawn().context("failed to start wrk: install the Debian package 'wrk'")
     };

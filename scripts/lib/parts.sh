@@ -184,7 +184,7 @@ run_relays() {
   run_cluster
 }
 
-part paths 8 'real clusters: packets by WireGuard and VXLAN, and their way back to the stream' \
+part paths 18 'real clusters: packets by WireGuard and VXLAN, and their way back to the stream' \
   node/network/src/overlay node/control/src/overlay/paths tests/src/packet_path
 claims_modules packet_paths
 run_paths() {

@@ -1,6 +1,6 @@
 //! Volumes with a standby copy: their records in the catalog, and what nodes report of them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -59,6 +59,22 @@ pub struct VolumeRecord {
     pub standby: Option<NodeId>,
     /// The former primary if this generation began with a promotion.
     pub promoted_from: Option<NodeId>,
+    /// The nodes that had another volume of this name while the data were available. Those are no restored backups.
+    pub namesakes: BTreeSet<NodeId>,
+}
+
+impl VolumeRecord {
+    /// Returns the first record of a volume, which has no standby yet.
+    pub fn new(name: &str, identity: Identity, primary: NodeId) -> Self {
+        Self {
+            name: name.to_owned(),
+            identity,
+            primary,
+            standby: None,
+            promoted_from: None,
+            namesakes: BTreeSet::new(),
+        }
+    }
 }
 
 /// A compare-and-set of a volume's record. `None` stands for no record.

@@ -182,6 +182,12 @@ fn outage(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
         format!("'shoal volume promote {name}' goes on with the standby copy")
     } else if is_down && store.is_listed(record.primary) {
         "there is no copy: start that node, or remove it and restore a backup".to_owned()
+    } else if let Some(node) = record.namesakes.first() {
+        format!(
+            "there is no copy, and node {} has another volume of that name: remove that and use 'shoal volume \
+             restore', or accept it with 'shoal service update --standby 0'",
+            store.hostname_or_id(*node)
+        )
     } else {
         "there is no copy: use 'shoal volume restore', or 'shoal volume create' to begin with an empty one".to_owned()
     };

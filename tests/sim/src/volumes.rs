@@ -51,6 +51,7 @@ impl Storage {
 
     fn inventory(&self) -> Inventory {
         Inventory {
+            unreadable: BTreeMap::new(),
             volumes: self.volumes.iter().map(|(name, volume)| (name.clone(), volume.identity)).collect(),
             copies: self.copies.iter().map(|(name, (copy, _))| (name.clone(), Some(*copy))).collect(),
         }

@@ -33,6 +33,8 @@ pub struct Inventory {
     pub volumes: BTreeMap<String, Option<Identity>>,
     /// The standby copies; `None` for one whose first round has not ended.
     pub copies: BTreeMap<String, Option<StandbyCopy>>,
+    /// The volumes and copies whose state cannot be read, each with the reason. Nothing is done with those.
+    pub unreadable: BTreeMap<String, String>,
 }
 
 /// A piece of work for a node. It may be interrupted and repeated.
@@ -125,6 +127,7 @@ impl Plan {
                 steps.push(Step::Replicate(Replication { primary, volumes, policy: *policy }));
             }
         }
+        steps.retain(|step| step.volumes().iter().all(|name| !disk.unreadable.contains_key(*name)));
         steps
     }
 

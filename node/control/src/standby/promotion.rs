@@ -92,7 +92,7 @@ fn changes(records: &[&VolumeRecord], primary: NodeId) -> Vec<VolumeChange> {
         let former = Some(record.primary);
         // A move that was under way may have given the next generation to another node.
         let identity = record.identity.next().next();
-        let to = VolumeRecord { name: record.name.clone(), identity, primary, standby: former, promoted_from: former };
+        let to = VolumeRecord { identity, primary, standby: former, promoted_from: former, ..record.clone() };
         VolumeChange { from: Some(record.clone()), to: Some(to) }
     };
     records.iter().map(change).collect()

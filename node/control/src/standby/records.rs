@@ -32,10 +32,8 @@ fn reconcile_group(facts: Facts<'_>, group: &Group<'_>, now: WallTime) -> Vec<Vo
     let locate = |name: &&str| match store.volume(name) {
         None => change(None, register(store, group, name)),
         // The record outlives its data until the user provides a volume, so that no task starts with an empty one.
-        Some(record) if is_lost(facts, record) && holders(store, name).any(|node| facts.is_up(node)) => {
-            change(Some(record), None)
-        }
-        Some(record) => change(Some(record), Some(follow(store, record)?)),
+        Some(record) if is_lost(facts, record) && is_replaced(facts, group, record) => change(Some(record), None),
+        Some(record) => change(Some(record), follow(store, record).or_else(|| Some(with_namesakes(facts, record)))),
     };
     let located: Vec<VolumeChange> = group.volumes.iter().filter_map(locate).collect();
     if !located.is_empty() {
@@ -56,7 +54,7 @@ fn register(store: &Store, group: &Group<'_>, name: &str) -> Option<VolumeRecord
     let candidates: Vec<NodeId> = holders(store, name).filter(|node| used.is_empty() || used.contains(node)).collect();
     let [primary] = candidates[..] else { return None };
     let identity = report(store, primary, name)?.identity?;
-    Some(VolumeRecord { name: name.to_owned(), identity, primary, standby: None, promoted_from: None })
+    Some(VolumeRecord::new(name, identity, primary))
 }
 
 /// Returns the record for a later generation that a node has: after a move, or after a promotion that a recovery of
@@ -71,7 +69,23 @@ fn follow(store: &Store, record: &VolumeRecord) -> Option<VolumeRecord> {
         .filter(|(_, identity)| identity.id == oldest.id && identity.generation >= oldest.generation)
         .max_by_key(|(_, identity)| identity.generation)?;
     let standby = record.standby.map(|node| if node == primary { record.primary } else { node });
-    Some(VolumeRecord { name: record.name.clone(), identity, primary, standby, promoted_from: None })
+    Some(VolumeRecord { identity, primary, standby, promoted_from: None, ..record.clone() })
+}
+
+/// Returns the record with the nodes that have another volume of its name. One that appears while the data are
+/// unavailable is left out, as that is how a backup is restored.
+fn with_namesakes(facts: Facts<'_>, record: &VolumeRecord) -> VolumeRecord {
+    let store = facts.store;
+    let is_available = facts.is_up(record.primary) && is_on_primary(store, record);
+    let others = holders(store, &record.name).filter(|node| *node != record.primary);
+    let namesakes = others.filter(|node| is_available || record.namesakes.contains(node)).collect();
+    VolumeRecord { namesakes, ..record.clone() }
+}
+
+/// Returns true if the user has provided a new volume, and no task could take an older one of that name for it.
+fn is_replaced(facts: Facts<'_>, group: &Group<'_>, record: &VolumeRecord) -> bool {
+    holders(facts.store, &record.name).any(|node| facts.is_up(node) && !record.namesakes.contains(&node))
+        && !record.namesakes.iter().any(|node| group.fits(facts.store, *node))
 }
 
 /// Returns true if a node has the volume in any generation, or a copy of it.

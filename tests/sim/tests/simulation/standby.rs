@@ -158,10 +158,13 @@ fn a_late_copy_fails_the_status_and_is_promoted_only_by_hand() {
 }
 
 #[test]
-fn a_service_whose_data_are_gone_waits_for_a_restore() {
+fn a_service_whose_data_are_gone_waits_for_a_restore_and_takes_no_older_namesake() {
     let mut run = Run::new(2, 7, create("wait", &["node.role==worker"]));
     let (_, lost) = run.record();
     let backup = run.sim.storage_mut(lost[0]).volumes["db"].rows.clone();
+    let stale = (3..7).find(|host| !lost.contains(host)).expect("there are four workers");
+    run.sim.storage_mut(stale).volumes.extend(VOLUMES.map(|name| (name.to_owned(), Volume::default())));
+    run.pass(5);
     for host in lost {
         run.sim.crash(host, true);
         run.sim.request(0, Write::RemoveNode { id: run.sim.hosts()[host].id, force: true });
@@ -173,6 +176,9 @@ fn a_service_whose_data_are_gone_waits_for_a_restore() {
         run.sim.storage_mut(new).volumes.insert(name.to_owned(), Volume { identity: None, rows: backup.clone() });
         run.pass(20);
     }
+    assert!(run.writers().is_empty() && run.problems().contains("another volume of that"), "{}", run.problems());
+    run.sim.storage_mut(stale).volumes.clear();
+    run.pass(20);
     assert_eq!((run.writers(), run.record().1[0], run.problems()), (vec![new], new, String::new()));
 }
 

@@ -67,20 +67,13 @@ pub(super) fn commit(data: &Path, marker: Marker) -> io::Result<()> {
     File::open(home)?.sync_all()
 }
 
-/// Completes the commits that were interrupted. `copies` are all of this node.
-pub(super) fn recover(copies: &[&Path]) -> io::Result<()> {
-    let markers = copies.iter().map(|data| marker::read(data)).collect::<io::Result<Vec<_>>>()?;
-    let committed: BTreeSet<u64> = markers.iter().filter_map(|marker| Some(marker.copy?.round)).collect();
-    for data in copies {
-        match read_json::<Marker>(&home(data)?.join(INCOMING).join(PREPARED)) {
-            Ok(Some(marker)) if marker.copy.is_some_and(|copy| committed.contains(&copy.round)) => {
-                commit(data, marker)?
-            }
-            Err(error) if !is_corrupt(&error) => return Err(error),
-            Ok(_) | Err(_) => {}
-        }
+/// Completes a commit that was interrupted. `committed` are the rounds that the markers of this node's copies name.
+pub(super) fn recover(data: &Path, committed: &BTreeSet<u64>) -> io::Result<()> {
+    match read_json::<Marker>(&home(data)?.join(INCOMING).join(PREPARED)) {
+        Ok(Some(marker)) if marker.copy.is_some_and(|copy| committed.contains(&copy.round)) => commit(data, marker),
+        Err(error) if !is_corrupt(&error) => Err(error),
+        Ok(_) | Err(_) => Ok(()),
     }
-    Ok(())
 }
 
 /// Returns true if the files of a copy are those of its last round.

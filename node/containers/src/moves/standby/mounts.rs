@@ -56,6 +56,9 @@ impl Moves {
             return Ok(());
         };
         let inventory = self.inventory().await.map_err(not_yet)?;
+        if let Some(reason) = volumes.union(copies).find_map(|name| inventory.unreadable.get(name)) {
+            return Err(AccessError::NotYet(reason.clone()));
+        }
         let identity = |name: &String| inventory.volumes.get(name).copied().flatten();
         if let Some(name) = volumes.iter().find(|name| !plan.admits(service, name, identity(name))) {
             return Err(AccessError::NotYet(format!("this node does not have the current data of volume {name}")));

@@ -119,7 +119,10 @@ impl Moves {
     }
 
     async fn open_targets(&self, job: &Replication) -> Result<Vec<Target>, MoveError> {
-        self.inventory().await?; // completes a commit that failed halfway
+        let mut inventory = self.inventory().await?; // completes a commit that failed halfway
+        if let Some(reason) = job.volumes.keys().find_map(|name| inventory.unreadable.remove(name)) {
+            return Err(MoveError::Failed(reason));
+        }
         let mut targets = Vec::new();
         for (name, &identity) in &job.volumes {
             let labels = [(LABEL_COPY.to_owned(), name.clone())].into();

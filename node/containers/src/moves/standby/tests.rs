@@ -89,8 +89,7 @@ impl Disks {
         let storage = self.storages[usize::from(me == STANDBY)].get().await.unwrap();
         let moves = Moves::open(me, &self.directory.path().join(me.0.to_string()), storage, Arc::new(link)).unwrap();
         let record = |name: String| {
-            let standby = Some(STANDBY);
-            (name.clone(), VolumeRecord { name, identity: IDENTITY, primary: PRIMARY, standby, promoted_from: None })
+            (name.clone(), VolumeRecord { standby: Some(STANDBY), ..VolumeRecord::new(&name, IDENTITY, PRIMARY) })
         };
         let names = NAMES.map(str::to_owned);
         let records = names.clone().map(record).into();
@@ -191,6 +190,21 @@ async fn another_or_an_older_volume_does_not_overwrite_the_copy() {
         assert!(error.to_string().contains(want), "{error}");
         assert_eq!(disks.copies().await, ["1", "1"]);
     }
+}
+
+#[tokio::test]
+async fn an_unreadable_marker_holds_up_only_its_own_volume() {
+    let disks = Disks::with_copy().await;
+    let marker = disks.data(STANDBY, &copy_name("log")).with_file_name("shoal-identity.json");
+    fs::remove_file(&marker).unwrap();
+    fs::create_dir(&marker).unwrap();
+    let error = disks.round(usize::MAX).await.unwrap_err();
+    assert!(error.to_string().contains("failed to read the state of volume log"), "{error}");
+    let standby = disks.start(STANDBY, Link(None, 0)).await;
+    assert_eq!(standby.standby_plan().unwrap().steps(&standby.inventory().await.unwrap()), []);
+    standby.promote(&"db".to_owned(), IDENTITY.next()).await.unwrap();
+    assert_eq!(standby.inventory().await.unwrap().volumes["db"], Some(IDENTITY.next()));
+    assert_eq!(read(&disks.data(STANDBY, &copy_name("log"))), "1");
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! Runs the steps of the plan, at most one at a time for each volume, and reports what this node has.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use shoal_control::backoff;
 use shoal_control::standby::plan::{Inventory, Step};
 use shoal_control::task::lifecycle::ellipsize;
-use shoal_protocol::volume::{ERROR_BYTES_MAX, STANDBY_VOLUMES_MAX, VolumeReports};
+use shoal_protocol::volume::{ERROR_BYTES_MAX, STANDBY_VOLUMES_MAX, VolumeReport, VolumeReports};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -56,7 +56,7 @@ impl Moves {
                 (Some(plan), Ok(inventory)) => {
                     has_warned = false;
                     let steps = plan.steps(&inventory);
-                    let current = self.reports(&inventory, &steps, |name| {
+                    let current = self.reports(&reports.borrow(), &inventory, &steps, |name| {
                         plan.records.contains_key(name) || plan.policy(name).is_some()
                     });
                     reports.send_if_modified(|last| std::mem::replace(last, current.clone()) != current);
@@ -134,7 +134,13 @@ impl Moves {
         self.refresh();
     }
 
-    fn reports(&self, inventory: &Inventory, steps: &[Step], is_wanted: impl Fn(&String) -> bool) -> VolumeReports {
+    fn reports(
+        &self,
+        last: &VolumeReports,
+        inventory: &Inventory,
+        steps: &[Step],
+        is_wanted: impl Fn(&String) -> bool,
+    ) -> VolumeReports {
         let mut reports = VolumeReports::new();
         for (name, identity) in inventory.volumes.iter().filter(|(_, identity)| identity.is_some()) {
             reports.entry(name.clone()).or_default().identity = *identity;
@@ -147,6 +153,11 @@ impl Moves {
         for (name, error) in &*errors {
             reports.entry(name.clone()).or_default().error.clone_from(error);
         }
+        // The managers would take a volume that is no longer reported for lost.
+        for (name, reason) in &inventory.unreadable {
+            let error = ellipsize(reason, ERROR_BYTES_MAX);
+            reports.insert(name.clone(), VolumeReport { error, ..last.get(name).cloned().unwrap_or_default() });
+        }
         // Records of volumes that had a standby come on top of those that have one.
         reports.into_iter().filter(|(name, _)| is_wanted(name)).take(STANDBY_VOLUMES_MAX * 3 / 2).collect()
     }
@@ -157,24 +168,37 @@ impl Moves {
         // A move may begin or end meanwhile.
         let mut hidden = self.hidden();
         let volumes = self.volumes.volumes(false).await?;
-        let mut inventory = blocking(move || recover_and_read(&volumes)).await?;
+        let mut inventory = blocking(move || Ok(recover_and_read(&volumes))).await?;
         hidden.extend(self.hidden());
         inventory.volumes.retain(|name, _| !hidden.contains(name));
         Ok(inventory)
     }
 }
 
-fn recover_and_read(volumes: &[VolumeInfo]) -> io::Result<Inventory> {
+/// Reads the state of each volume and copy. One that is damaged does not hold up the others.
+fn recover_and_read(all: &[VolumeInfo]) -> Inventory {
     let copies: BTreeMap<&String, &Path> =
-        volumes.iter().filter_map(|volume| Some((original_of(volume)?, &*volume.path))).collect();
-    journal::recover(&Vec::from_iter(copies.values().copied()))?;
+        all.iter().filter_map(|volume| Some((original_of(volume)?, &*volume.path))).collect();
+    let volumes = all.iter().filter(|volume| original_of(volume).is_none() && volume.settings.options.is_empty());
+    let volumes: BTreeMap<&String, &Path> = volumes.map(|volume| (&volume.name, &*volume.path)).collect();
+    let committed = copies.values().filter_map(|data| Some(marker::read(data).ok()?.copy?.round)).collect();
+    let read = |volume: Option<&Path>, copy: Option<&Path>| {
+        copy.map_or(Ok(()), |copy| journal::recover(copy, &committed))?;
+        volume.map_or(Ok(()), |volume| promotion::complete(volume, copy))?;
+        io::Result::Ok((volume.map(marker::read).transpose()?, copy.map(marker::read).transpose()?))
+    };
     let mut inventory = Inventory::default();
-    for volume in volumes.iter().filter(|volume| original_of(volume).is_none() && volume.settings.options.is_empty()) {
-        promotion::complete(&volume.path, copies.get(&volume.name).copied())?;
-        inventory.volumes.insert(volume.name.clone(), marker::read(&volume.path)?.identity);
+    for &name in BTreeSet::from_iter(volumes.keys().chain(copies.keys())) {
+        match read(volumes.get(name).copied(), copies.get(name).copied()) {
+            Ok((volume, copy)) => {
+                inventory.volumes.extend(volume.map(|marker| (name.clone(), marker.identity)));
+                inventory.copies.extend(copy.map(|marker| (name.clone(), marker.copy)));
+            }
+            Err(error) => {
+                let reason = format!("failed to read the state of volume {name}: {error}; check the node's disk");
+                inventory.unreadable.insert(name.clone(), reason);
+            }
+        }
     }
-    for (name, data) in copies {
-        inventory.copies.insert(name.clone(), marker::read(data)?.copy);
-    }
-    Ok(inventory)
+    inventory
 }

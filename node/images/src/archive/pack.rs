@@ -331,12 +331,12 @@ fn extensions(status: &Stat, file: Option<&impl AsFd>) -> io::Result<Vec<(String
 const XATTR_BYTES_MAX: usize = 64 * 1024;
 
 /// Lists a file's extended attributes, except the SELinux label, which each node sets by its own rules.
-fn xattr_names(file: impl AsFd) -> io::Result<Vec<String>> {
+pub(super) fn xattr_names(file: impl AsFd) -> rustix::io::Result<Vec<String>> {
     let mut names = vec![0; XATTR_BYTES_MAX];
     let length = match flistxattr(file, &mut names[..]) {
         Ok(length) => length,
         Err(Errno::NOTSUP) => 0,
-        Err(error) => return Err(error.into()),
+        Err(error) => return Err(error),
     };
     let names = names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty());
     let names = names.map(|name| String::from_utf8_lossy(name).into_owned());

@@ -13,14 +13,14 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use rustix::fs::{
-    AtFlags, CWD, Dir, Gid, Mode, OFlags, Timespec, Uid, XattrFlags, fchmod, fchown, fsetxattr, fsync, openat,
-    utimensat,
+    AtFlags, CWD, Dir, Gid, Mode, OFlags, Timespec, Uid, XattrFlags, fchmod, fchown, fremovexattr, fsetxattr, fsync,
+    openat, utimensat,
 };
 use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 use tar::EntryType;
 
-use super::pack::{LISTING, PATCH};
+use super::pack::{LISTING, PATCH, xattr_names};
 use super::reader::{Entry, ForwardSeek, read_entries};
 use super::tar_split::Recorder;
 use crate::error::ImageError;
@@ -150,6 +150,13 @@ pub fn unpack_copy(archive: impl Read, root: OwnedFd, destination: Destination) 
     read_entries(ForwardSeek::new(&mut archive), ImageError::archive, |entry| unpacker.unpack(entry))?;
     unpacker.set_directory_times().map_err(|error| ImageError::io("failed to unpack archive", error))?;
     io::copy(&mut archive, &mut io::sink()).map(drop).map_err(ImageError::archive)
+}
+
+/// Removes the extended attributes that a file has from an earlier archive or from its directory. Labels that the node
+/// itself sets stay.
+fn clear_xattrs(file: &OwnedFd) -> rustix::io::Result<()> {
+    let mut names = xattr_names(file)?.into_iter().filter(|name| ArchiveKind::Copy.is_allowed(name.as_bytes()));
+    names.try_for_each(|name| fremovexattr(file, name))
 }
 
 fn open(target: &Path) -> Result<OwnedFd, ImageError> {
@@ -319,6 +326,9 @@ impl Unpacker {
         let failed = |error: Errno| ImageError::entry(display_path, error);
         let (uid, gid) = self.owner(entry)?;
         fchown(file, Some(uid), Some(gid)).map_err(failed)?;
+        if matches!(entry.kind().as_byte(), LISTING | PATCH) {
+            clear_xattrs(file).map_err(failed)?;
+        }
         for (name, value) in xattrs(entry, self.archive_kind) {
             fsetxattr(file, name, value, XattrFlags::empty()).map_err(failed)?;
         }

@@ -108,6 +108,9 @@ fn a_volume_survives_packing_and_unpacking() {
     assert!(fs::metadata(pair.to("hole")).unwrap().blocks() * 512 < 1 << 20, "the hole is filled");
     let mut value = [0; 8];
     assert_eq!(rustix::fs::getxattr(pair.to(""), "user.kind", &mut value[..]), Ok(4));
+    rustix::fs::removexattr(pair.from(""), "user.kind").unwrap();
+    pair.send();
+    assert_eq!(rustix::fs::getxattr(pair.to(""), "user.kind", &mut value[..]), Err(Errno::NODATA));
     assert_eq!(fs::read_dir(pair.directory.path()).unwrap().count(), 2, "something was made outside");
 
     let mut archive = Vec::new();

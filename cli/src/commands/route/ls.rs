@@ -3,6 +3,7 @@
 use serde::Serialize;
 use shoal_protocol::docker_api::Service;
 use shoal_protocol::http::{RouteStatus, labels};
+use shoal_protocol::spec::ServiceSpec;
 
 use crate::client::Client;
 use crate::error::CliError;
@@ -85,15 +86,27 @@ pub(crate) fn summary(routes: &[RouteStatus]) -> String {
     }
 }
 
+/// Prints the routes of services that were just deployed to stderr.
+pub(crate) async fn show_deployed(client: &Client, specs: impl Iterator<Item = &ServiceSpec>) {
+    let routes = of_services(client, specs).await;
+    eprint!("{}", summary(&routes));
+    warn(&routes);
+}
+
 /// Prints the problems of these services' routes to stderr.
 pub(crate) async fn warn_of_problems(client: &Client, services: &[Service]) {
-    if services.iter().all(|service| labels::of_routes(&service.spec.labels).next().is_none()) {
-        return;
-    }
+    warn(&of_services(client, services.iter().map(|service| &service.spec)).await);
+}
+
+async fn of_services(client: &Client, specs: impl Iterator<Item = &ServiceSpec>) -> Vec<RouteStatus> {
+    let routed: Vec<&ServiceSpec> = specs.filter(|spec| labels::of_routes(&spec.labels).next().is_some()).collect();
     // An earlier daemon has no routes.
-    for route in fetch(client).await.unwrap_or_default() {
-        if !route.problem.is_empty() && services.iter().any(|service| service.id == route.service_id) {
-            eprintln!("{}", table::printable(&format!("WARNING: route {}: {}", route.name(), route.problem)));
-        }
+    let all = if routed.is_empty() { Vec::new() } else { fetch(client).await.unwrap_or_default() };
+    all.into_iter().filter(|route| routed.iter().any(|spec| spec.name == route.service)).collect()
+}
+
+fn warn(routes: &[RouteStatus]) {
+    for route in routes.iter().filter(|route| !route.problem.is_empty()) {
+        eprintln!("{}", table::printable(&format!("WARNING: route {}: {}", route.name(), route.problem)));
     }
 }

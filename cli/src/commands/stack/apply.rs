@@ -15,6 +15,7 @@ use super::cluster::Cluster;
 use super::plan::{self, Action, Plan, RecordChange, Removal, ServiceStep, versions};
 use super::{failure, history, rm, wait};
 use crate::client::{Client, escape};
+use crate::commands::route;
 use crate::commands::service::warn;
 use crate::error::CliError;
 use crate::output::print;
@@ -93,6 +94,9 @@ impl Executor<'_> {
                 eprintln!("Operation continuing in background.\nUse `shoal stack ps {stack}` to check progress.");
                 self.warn_of_unpruned();
                 return Ok(());
+            }
+            if !self.args.quiet {
+                route::ls::show_deployed(self.client, self.plan.services.iter().map(|step| &step.spec)).await;
             }
         }
         self.clean_up().await

@@ -46,6 +46,17 @@ pub(super) fn remove_replaced_first(plan: &mut Plan, cluster: &Cluster) {
     }
 }
 
+/// Warns of each service that loses its standby, as one that was given by `service update` is not in the file.
+pub(super) fn warn_of_ended_standbys(plan: &mut Plan, cluster: &Cluster) {
+    for name in plan.services.iter().filter(|step| step.spec.standby().is_none()).map(|step| &step.spec.name) {
+        if cluster.spec(name).is_some_and(|before| before.standby().is_some()) {
+            plan.warnings.push(format!(
+                "{name} loses the standby copy of its volumes; to have one, deploy it with the label shoal.standby"
+            ));
+        }
+    }
+}
+
 /// Returns all reasons for which the plan would fail, one on each line.
 pub(super) fn check(plan: &Plan, cluster: &Cluster) -> Result<(), String> {
     let mut errors = missing_objects(plan, cluster);

@@ -64,6 +64,7 @@ pub(crate) fn plan(stack: Stack, binds: Translation, prunes: bool, cluster: &Clu
     }
     checks::remove_replaced_first(&mut plan, cluster);
     checks::check(&plan, cluster)?;
+    checks::warn_of_ended_standbys(&mut plan, cluster);
 
     let record = plan_record(changed, cluster, &mut plan);
     let updated = plan.services.iter().filter(|step| step.action == Action::Update);

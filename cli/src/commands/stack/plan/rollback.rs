@@ -33,6 +33,7 @@ pub(crate) fn plan(stack: &str, record: Record, cluster: &Cluster) -> Result<Pla
     }
     checks::remove_replaced_first(&mut plan, cluster);
     checks::check(&plan, cluster)?;
+    checks::warn_of_ended_standbys(&mut plan, cluster);
     Ok(plan)
 }
 

@@ -149,3 +149,15 @@ fn a_rollback_goes_back_beyond_all_deployments_that_failed() {
     assert_eq!(plan.describe(), ["update service s_a: Mode.Replicated.Replicas: 3 -> 1"]);
     assert_eq!(plan.services[0].action, Action::Update);
 }
+
+#[test]
+fn a_deployment_or_a_rollback_that_ends_a_standby_says_so() {
+    let with = |labels: &str| file(&format!("db: {{image: i, volumes: ['data:/d'], deploy: {{labels: [{labels}]}}}}"));
+    let mut fixture = Fixture::new();
+    fixture.deploy(&with(""));
+    fixture.deploy(&with("shoal.standby=1m"));
+    let warns = |plan: Plan| plan.warnings.iter().any(|line| line.starts_with("s_db loses the standby copy"));
+    assert!(warns(fixture.plan(&with("")).unwrap()));
+    assert!(warns(roll_back(&fixture)));
+    assert!(!warns(fixture.plan(&with("shoal.standby=2m")).unwrap()));
+}

@@ -168,13 +168,13 @@ fn unreachable_voters(facts: &StatusFacts) -> Vec<String> {
     facts.voters.members.iter().filter(silent).map(name).collect()
 }
 
-/// Returns how many of the responseing voters may fail before writes are refused.
+/// Returns how many of the responding voters may fail before writes are refused.
 fn losses_tolerated(facts: &StatusFacts) -> u64 {
     let answering = facts.voters.members.len() - unreachable_voters(facts).len();
     answering.saturating_sub(facts.voters.majority()) as u64
 }
 
-/// Returns the names of the responseing voters that have not caught up with the previous voters yet.
+/// Returns the names of the responding voters that have not caught up with the previous voters yet.
 fn new_voters(facts: &StatusFacts) -> Vec<String> {
     let is_new = |node: &&NodeFacts| {
         let votes = node.status.as_ref().is_some_and(|status| status.votes >= facts.voters.version);

@@ -191,6 +191,10 @@ fn outage(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
     } else {
         "there is no copy: use 'shoal volume restore', or 'shoal volume create' to begin with an empty one".to_owned()
     };
-    let cause = if is_down { "is down, and has" } else { "no longer has" };
+    let cause = match (store.is_listed(record.primary), is_down) {
+        (false, _) => "was removed, and had",
+        (true, true) => "is down, and has",
+        (true, false) => "no longer has",
+    };
     Some(format!("node {primary} {cause} the data of volume {name}; {remedy}"))
 }

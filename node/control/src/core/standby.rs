@@ -10,6 +10,7 @@ use super::membership::nodes::Nodes;
 use crate::standby::plan::Plan;
 use crate::standby::{Facts, Liveness, records};
 use crate::store::Store;
+use crate::view::Health;
 
 /// Interval at which the holder of the catalog lease reviews the records, which also depend on time and health.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
@@ -55,14 +56,14 @@ impl StandbyTracker {
 
 /// Makes a decision about standby copies with this node's view of the others.
 pub fn with_facts<T>(store: &Store, nodes: &Nodes, now: Time, decide: impl FnOnce(Facts<'_>) -> T) -> T {
-    let liveness = |node| {
-        if !store.is_listed(node) || nodes.health(node).is_gone() {
-            Liveness::Down(now.since(nodes.gone_since(node).unwrap_or(now)))
-        } else if nodes.is_alive(node) {
-            Liveness::Up
-        } else {
-            Liveness::Unknown
-        }
+    let down = |node| Liveness::Down(now.since(nodes.gone_since(node).unwrap_or(now)));
+    let liveness = |node| match nodes.health(node) {
+        _ if !store.is_listed(node) => down(node),
+        Health::Failed | Health::Left => down(node),
+        // After a restore, the lost nodes are suspected without ever having been heard.
+        Health::Suspect if nodes.alive_since(node).is_none() => Liveness::Unknown,
+        Health::Alive | Health::Suspect => Liveness::Up,
+        Health::Unknown | Health::Restarting { .. } | Health::Incompatible => Liveness::Unknown,
     };
     decide(Facts { store, liveness: &liveness })
 }

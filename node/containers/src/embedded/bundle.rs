@@ -37,6 +37,12 @@ use crate::driver::container_manager::StandaloneRecord;
 use crate::driver::inventory::CheckTotals;
 use crate::driver::persistent_data::keeps_data;
 
+/// Exit code of a container that was killed: 128 + SIGKILL.
+pub const KILLED_CODE: i32 = 137;
+
+/// Start of the error of a container that was killed because its state cannot be read.
+pub const DAMAGED: &str = "a record of the container was damaged";
+
 /// A container to run: its plan, and everything that the image decides.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bundle {
@@ -268,6 +274,15 @@ impl BundleDir {
             }
         }
         Ok(())
+    }
+
+    /// Returns the reason for which the driver kills a container with damaged records, whether it has recorded that
+    /// yet or not.
+    pub fn reason_for_kill(&self) -> Option<String> {
+        match self.state().and_then(|_| self.exit()) {
+            Ok(exit) => exit.map(|exit| exit.error),
+            Err(error) => is_corrupt(&error).then(|| format!("{DAMAGED}: {error}")),
+        }
     }
 
     /// Records how the container exited.

@@ -36,7 +36,9 @@ use self::security::devices::{self, Devices};
 use self::security::{capabilities, seccomp};
 use self::stdio::{output, setup};
 use self::termination::Termination;
-use super::bundle::{Bundle, BundleDir, CONNECTED, OUT_OF_MEMORY, ProcessState, Progress, SIGSYS_CODE, SIGSYS_MESSAGE};
+use super::bundle::{
+    Bundle, BundleDir, CONNECTED, KILLED_CODE, OUT_OF_MEMORY, ProcessState, Progress, SIGSYS_CODE, SIGSYS_MESSAGE,
+};
 use super::clock::wall_now;
 use super::process::sealed_exe::{self, SealedExe};
 use super::{cgroup, process};
@@ -123,6 +125,7 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
         Ok(code) if cgroup::out_of_memory_kills(&bundle.cgroup) > 0 => directory.write_exit(code, OUT_OF_MEMORY),
         Ok(code) if termination.has_begun() => directory.write_shutdown_exit(code),
         Ok(code @ SIGSYS_CODE) => directory.write_exit(code, SIGSYS_MESSAGE),
+        Ok(KILLED_CODE) => directory.write_exit(KILLED_CODE, &directory.reason_for_kill().unwrap_or_default()),
         Ok(code) => directory.write_exit(code, ""),
         Err(error) => directory.write_exit(255, &format!("failed to wait for the container: {error}")),
     };

@@ -12,7 +12,7 @@ use tokio::task::JoinError;
 use shoal_images::fs::{discard, is_corrupt};
 
 use crate::driver::DriverError;
-use crate::embedded::bundle::{self, Bundle, BundleDir, ExitRecord, ProcessState};
+use crate::embedded::bundle::{self, Bundle, BundleDir, DAMAGED, ExitRecord, KILLED_CODE, ProcessState};
 use crate::embedded::clock::wall_now;
 use crate::embedded::error::failed;
 use crate::embedded::network::Network;
@@ -20,8 +20,6 @@ use crate::embedded::{cgroup, process};
 
 /// Timeout for the kernel to end killed processes.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Exit code of a container that was killed: 128 + SIGKILL.
-pub const KILLED_CODE: i32 = 137;
 
 /// The state of a container in its life cycle.
 pub enum RunState {
@@ -49,7 +47,7 @@ pub fn read_state(directory: &BundleDir) -> io::Result<RunState> {
     match read_records(directory) {
         Err(error) if is_corrupt(&error) => {
             tracing::error!(%error, "failed to read the state of a container; killing it");
-            kill_unsupervised(directory, &format!("a record of the container was damaged: {error}"))
+            kill_unsupervised(directory, &format!("{DAMAGED}: {error}"))
         }
         state => state,
     }

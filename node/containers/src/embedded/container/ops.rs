@@ -7,13 +7,13 @@ use async_trait::async_trait;
 use shoal_images::archive::{TarStream, blocking_reader, stream_from_writer};
 use shoal_protocol::TaskId;
 
-use super::lifecycle::{self, KILLED_CODE, RunState, read_state};
+use super::lifecycle::{self, RunState, read_state};
 use super::{attach, copy, diff};
 use crate::driver::container_manager::StandaloneRecord;
 use crate::driver::container_ops::{AttachOptions, Attached, Change, ContainerOps, CopyOptions, PathStatus};
 use crate::driver::volumes::Volumes;
 use crate::driver::{DriverError, Exit};
-use crate::embedded::bundle::{Bundle, BundleDir, ProcessState};
+use crate::embedded::bundle::{Bundle, BundleDir, KILLED_CODE, ProcessState};
 use crate::embedded::cgroup;
 use crate::embedded::error::{blocking, failed};
 use crate::embedded::process::{self, parse_signal};

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use shoal_images::fs::remove_tree;
 use shoal_protocol::units::bytes_size;
 
-use super::lifecycle::{KILLED_CODE, kill};
+use super::lifecycle::kill;
 use crate::driver::DriverError;
 use crate::driver::volumes::tree_bytes;
-use crate::embedded::bundle::{Bundle, BundleDir, ProcessState};
+use crate::embedded::bundle::{Bundle, BundleDir, KILLED_CODE, ProcessState};
 use crate::embedded::error::blocking;
 
 /// Shortest interval between two measurements.

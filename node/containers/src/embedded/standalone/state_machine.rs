@@ -11,7 +11,7 @@ use shoal_control::backoff::exponential;
 
 use crate::driver::Exit;
 use crate::driver::container_manager::{Restart, StandaloneRecord, WaitCondition};
-use crate::embedded::container::lifecycle::KILLED_CODE;
+use crate::embedded::bundle::KILLED_CODE;
 
 /// The backoff before a restart doubles between these bounds. Source: moby, `restartmanager`.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);

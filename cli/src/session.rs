@@ -19,8 +19,8 @@ use crate::terminal::{self, RawTerminal, signalled};
 /// Number of bytes that are read at once.
 const BUFFER_BYTES: usize = 32 * 1024;
 /// Number of attempts to set the size of a new terminal, because an engine may answer before the program has started.
-const RESIZE_ATTEMPTS: u32 = 250;
-/// Time between two attempts.
+const RESIZE_ATTEMPTS: u32 = 100;
+/// Time by which the wait between two attempts grows. Together they take 100 s, as a busy engine starts slowly.
 const RESIZE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 const TRUNCATED_OUTPUT: &str = "the output broke off before its end: a connection failed, or it was read too slowly";
@@ -73,12 +73,13 @@ impl Session<'_> {
         let mut changes = signal(SignalKind::window_change()).map_err(no_signals)?;
         let mut attempts = RESIZE_ATTEMPTS;
         loop {
-            if let Some((rows, columns)) = terminal::size() {
+            for attempt in 1..=attempts {
+                let Some((rows, columns)) = terminal::size() else { break };
                 let path = format!("{}/resize?h={rows}&w={columns}", self.path);
-                while attempts > 0 && self.client.post::<_, Value>(&path, &Value::Null).await.is_err() {
-                    attempts -= 1;
-                    sleep(RESIZE_RETRY_DELAY).await;
+                if self.client.post::<_, Value>(&path, &Value::Null).await.is_ok() {
+                    break;
                 }
+                sleep(RESIZE_RETRY_DELAY * attempt).await;
             }
             changes.recv().await;
             attempts = 1;

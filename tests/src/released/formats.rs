@@ -9,6 +9,7 @@ use shoal_protocol::lineage::Lineage;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::object::Object;
 use shoal_protocol::record::{SlotName, Stamp};
+use shoal_protocol::tls::TlsRecord;
 use shoal_protocol::value::{
     Claim, ClusterObject, NodeObject, NodeStatus, Progress, RequestLog, SCHEMA, ServiceObject, Slot, TaskReport,
     TemplateRef, Value,
@@ -42,6 +43,9 @@ pub fn all() -> Result<Vec<String>> {
     record(&mut lines, |_| Key::Shares(object), |value: Shares| Value::Shares(value))?;
     record(&mut lines, |_| Key::Demand(node), |value: Demand| Value::Demand(value))?;
     record(&mut lines, |_| Key::volume("db"), Value::Volume)?;
+    record(&mut lines, |_| Key::LEVEL, Value::Level)?;
+    record(&mut lines, |_| Key::ALERTS, Value::Alerts)?;
+    record(&mut lines, TlsRecord::key, Value::Tls)?;
     let template = |json: &String| Key::template(service, TemplateRef::hash_of(json));
     record(&mut lines, template, |value: String| Value::Template(value))?;
     Ok(lines)

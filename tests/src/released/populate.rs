@@ -1,4 +1,4 @@
-//! Stores everything that a cluster keeps for its users, through the commands that every released version has.
+//! Stores everything that a cluster keeps for its users.
 
 use std::fs;
 use std::time::Duration;
@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use crate::lab::{IMAGE, Lab};
 use crate::shoal::text;
+use crate::standby::wait_for_copies;
 use crate::wait::wait_until;
 
 /// Timeout until the services run.
@@ -59,7 +60,8 @@ const SERVICES: [&str; 8] = [
     "--name lost --constraint node.labels.zone==nowhere IMAGE",
 ];
 
-/// Creates one object of each kind, and services with nearly all flags. Returns when all is as wanted.
+/// Creates one object of each kind, and services with nearly all flags that every released version has. Returns when
+/// all is as wanted.
 pub fn fill(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let run = |line: &str| {
@@ -76,6 +78,24 @@ pub fn fill(lab: &Lab) -> Result<()> {
     run("service update --env-add V=2 http")?;
     run("service update --label-add x=y data")?;
     fs::write(lab.node(1).data_dir().join(KEPT), KEPT_TEXT).context("write into the volume")?;
+    settle(lab)
+}
+
+/// Adds what only versions since 0.3 have: a route with its certificate, a standby copy and a schedule.
+pub fn fill_since_0_3(lab: &Lab) -> Result<()> {
+    let shoal = lab.node(1).shoal();
+    for arguments in [
+        &["--name=site", "--http=site.lan:80,tls=internal", IMAGE][..],
+        &["--name=copied", "--mount=source=copied,target=/data", "--standby=10s", IMAGE],
+        &["--name=nightly", "--mode=replicated-job", "--schedule=30 2 * * *", IMAGE, "work", "20"],
+    ] {
+        shoal.ok(&[&["service", "create", "--detach"], arguments].concat())?;
+    }
+    wait_for_copies(lab, 1, RUN_WAIT)?;
+    let has_certificate = |route: &Value| !text(route, "DaysLeft").is_empty();
+    wait_until("the site has a certificate", RUN_WAIT, || {
+        Ok(shoal.json(&["route", "ls"])?.iter().any(has_certificate))
+    })?;
     settle(lab)
 }
 

@@ -15,13 +15,14 @@ use crate::shoal::{Output, run};
 const LIMIT: Duration = Duration::from_secs(20);
 
 /// Requests whose answers' fields are listed. `ID` stands for each object of the list before it.
-const READS: [&str; 27] = [
+const READS: [&str; 28] = [
     "/_ping",
     "/version",
     "/info",
     "/swarm",
     "/swarm/unlockkey",
     "/shoal/status",
+    "/shoal/routes",
     "/services",
     "/services/ID",
     "/services?status=true",
@@ -46,7 +47,7 @@ const READS: [&str; 27] = [
 ];
 
 /// Commands that print objects.
-const LISTS: [&str; 17] = [
+const LISTS: [&str; 19] = [
     "node ls",
     "node ps n1",
     "node inspect self",
@@ -61,6 +62,8 @@ const LISTS: [&str; 17] = [
     "network inspect inner",
     "volume ls",
     "image ls",
+    "route ls",
+    "node links",
     "status",
     "events --since 1h --until 0s",
     "service ps lost",

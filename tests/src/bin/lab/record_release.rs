@@ -41,6 +41,9 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
     lab.node(2).start_and_wait(START_WAIT)?;
     wait_until("both nodes are ready", START_WAIT, || lab.all_ready())?;
     populate::fill(&lab)?;
+    if args.programs.is_none() {
+        populate::fill_since_0_3(&lab)?;
+    }
     write("surface.txt", surface::of(&lab)?.into_iter().collect())?;
     write("stored.txt", surface::stored(&lab)?.into_iter().collect())?;
     let passphrase = lab.config.dir.join("passphrase");

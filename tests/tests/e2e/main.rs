@@ -146,6 +146,9 @@ fn check(lab: &Lab, result: Result<()>) -> Result<()> {
         // Ahead of the logs too, as they are long.
         eprintln!("failed: {error:#}");
         lab.print_logs();
+        if let Some(Ok(status)) = lab.running().next().map(|node| node.shoal().run(&["status"])) {
+            eprintln!("--- shoal status\n{}", status.stdout);
+        }
     }
     result
 }

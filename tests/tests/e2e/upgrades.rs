@@ -12,7 +12,7 @@ use shoal_tests::database::{self, PACKAGES, PATHS, PRINT_ROWS};
 use shoal_tests::lab::{Driver, IMAGE, Lab, bin_dir, process, released_programs, repository};
 use shoal_tests::load::{Load, Request};
 use shoal_tests::shoal::text;
-use shoal_tests::wait::wait_until;
+use shoal_tests::wait::{wait_for, wait_until};
 
 use super::{CREATE, PUBLISHED, START_WAIT, WAIT, check, cluster};
 
@@ -32,10 +32,24 @@ struct Written(Vec<String>);
 impl Written {
     /// Writes something through a node, and waits until all running nodes show everything that was ever written.
     fn write(&mut self, lab: &Lab, through: usize) -> Result<()> {
-        let name = format!("written-{}", self.0.len());
-        let create = ["service", "create", "--detach", "--replicas", "0", "--name", &name, IMAGE];
-        wait_until("a write is acknowledged", WAIT, || lab.node(through).shoal().ok(&create).map(|_| true))
-            .with_context(|| format!("through n{through}"))?;
+        // A write without an answer may have taken effect, so each attempt has a name of its own.
+        let mut attempt = 0;
+        let (name, _) = wait_for("a write is acknowledged", WAIT, || {
+            attempt += 1;
+            let name = format!("written-{}-{attempt}", self.0.len());
+            lab.node(through).shoal().ok(&[
+                "service",
+                "create",
+                "--detach",
+                "--replicas",
+                "0",
+                "--name",
+                &name,
+                IMAGE,
+            ])?;
+            Ok(Some(name))
+        })
+        .with_context(|| format!("through n{through}"))?;
         self.0.push(name);
         self.check(lab)
     }

@@ -77,7 +77,7 @@ fn host_config(plan: &ContainerPlan, ports: &[(String, String)], leaves_bridge: 
         mounts: Some(settings.mounts.iter().filter(|mount| tmpfs_with_options(mount).is_none()).map(mount).collect()),
         tmpfs: Some(settings.mounts.iter().filter_map(tmpfs_with_options).collect()),
         privileged: Some(settings.privileged),
-        devices: Some(settings.devices.iter().map(device).collect()),
+        devices: (!settings.devices.is_empty()).then(|| settings.devices.iter().map(device).collect()),
         network_mode: Some(plan.network.name().to_owned()),
         security_opt: non_empty_list(&security_options(&plan.spec)),
         log_config: Some(log_config(plan.log_driver.as_ref())),

@@ -114,7 +114,13 @@ fn check_requests(lab: &Lab, requests: &[Request], restarts: &[(usize, (Instant,
             lab.node(*node).address() == request.to.ip() && request.ended >= *begin && request.begun <= *end
         };
         let restart = restarts.iter().find(was_restarted);
-        let (_, (begin, _)) = restart.with_context(|| format!("a request to {} failed: {error}", request.to))?;
+        let (_, (begin, _)) = restart.with_context(|| {
+            let last = restarts.iter().rfind(|(_, (begin, _))| *begin <= request.ended);
+            let last =
+                last.map(|(node, (begin, _))| format!(", {:.2?} after n{node} was stopped", request.ended - *begin));
+            let took = request.ended - request.begun;
+            format!("a request to {} failed in {took:.2?}{}: {error}", request.to, last.unwrap_or_default())
+        })?;
         longest = longest.max(request.ended - *begin);
     }
     let failed = requests.iter().filter(|request| request.result.is_err()).count();

@@ -51,6 +51,7 @@ mod protocols;
 mod rate_limiter;
 mod secret;
 mod send;
+mod silence;
 mod socket;
 mod state;
 mod stream;
@@ -61,6 +62,7 @@ pub use self::join_messages::{JOIN_PEERS_MAX, JoinRefusal, JoinReply, JoinReques
 pub(crate) use event_loop::outdated_message;
 pub use join::{DECISION_TIMEOUT, JoinError, RenewError};
 pub use secret::{SecretError, SecretKind};
+pub use silence::Patience;
 pub use stream::PeerStream;
 
 use event_loop::Command;
@@ -289,7 +291,7 @@ impl TransportHandle {
     }
 
     /// Lets the link to a node stay open through a silence of this length, unless a new connection works sooner.
-    pub fn set_patience(&self, node: NodeId, patience: Duration) {
+    pub fn set_patience(&self, node: NodeId, patience: Patience) {
         if let Some(link) = self.shared.link(node) {
             link.set_patience(patience);
         }

@@ -28,6 +28,8 @@ use tokio_util::sync::CancellationToken;
 use super::activity::Activity;
 use super::bypass::Bypass;
 use super::protocols::{DATAGRAMS, PACKETS};
+use super::silence::{HEALTHY_SILENCE_MAX, Patience, SILENCE_MAX, SILENCE_STEP, Silence, Verdict};
+use super::socket::{SocketInfo, Sockets};
 use super::stream::{LinkTie, PeerStream};
 use super::wire::{self, LENGTH_BYTES};
 use super::{Priority, TransportEvent};
@@ -49,22 +51,6 @@ const READ_BYTES: usize = 8 << 10;
 
 /// Interval after which a keep-alive is sent on an idle link.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Time without received data after which a link is closed and dialled again, unless the owner is more patient.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(4);
-
-/// Upper bound on that time, however patient the owner is. TCP hardly retransmits any more by then.
-const PATIENCE_MAX: Duration = Duration::from_secs(60);
-
-/// Silence is measured in steps of this length. It exceeds [`KEEPALIVE_INTERVAL`], so no step elapses on a healthy
-/// link.
-const SILENCE_STEP: Duration = Duration::from_millis(1334);
-
-/// A step that overruns by more than this is not counted: this node was stalled and may have unread data.
-const STEP_OVERRUN_MAX: Duration = Duration::from_millis(500);
-
-/// A link that received data within this time is considered to work.
-const HEALTHY_SILENCE_MAX: Duration = Duration::from_millis(2500);
 
 /// Limits on the streams that one side may open besides the control stream, in total and per node. Both sides together
 /// stay below Yamux's limit, which would close the connection.
@@ -108,8 +94,7 @@ pub(super) struct Link {
     pub(super) bypass: Bypass,
     replaced: AtomicBool,
     activity: Arc<Activity>,
-    /// Time without received data after which the link is closed.
-    patience: Mutex<Duration>,
+    patience: Mutex<Patience>,
     stalled: AtomicBool,
     obsolete: AtomicBool,
     /// When the last stream was opened on the link; `None` if none was.
@@ -137,6 +122,13 @@ impl Drop for Queued {
 pub(super) struct Queues {
     high: mpsc::Receiver<Queued>,
     bulk: mpsc::Receiver<Queued>,
+}
+
+/// What the reader of a link needs when that falls silent.
+pub(super) struct Watch<F> {
+    pub(super) sockets: Sockets,
+    /// Called repeatedly while the link is stalled.
+    pub(super) redial: F,
 }
 
 impl Link {
@@ -168,7 +160,7 @@ impl Link {
             closing,
             bypass: Bypass::default(),
             activity: Arc::default(),
-            patience: Mutex::new(SILENCE_MAX),
+            patience: Mutex::default(),
             stalled: AtomicBool::new(false),
             obsolete: AtomicBool::new(false),
             replaced: AtomicBool::new(false),
@@ -188,6 +180,11 @@ impl Link {
     pub(super) fn observed_address(&self) -> Option<SocketAddr> {
         let port = if self.peer.dialled { self.remote.port() } else { self.peer.advertise.port() };
         self.relay.is_none().then(|| SocketAddr::new(self.remote.ip(), port))
+    }
+
+    /// Returns what the kernel knows of the connection; `None` behind a relay.
+    pub(super) fn socket(&self, sockets: &Sockets) -> Option<SocketInfo> {
+        sockets.info(self.remote, self.started).filter(|_| self.relay.is_none())
     }
 
     /// Returns the certificate that the peer presented last.
@@ -211,8 +208,8 @@ impl Link {
     }
 
     /// Sets the silence after which the link is closed.
-    pub(super) fn set_patience(&self, patience: Duration) {
-        *self.patience.lock() = patience.clamp(SILENCE_MAX, PATIENCE_MAX);
+    pub(super) fn set_patience(&self, patience: Patience) {
+        *self.patience.lock() = patience;
     }
 
     /// Returns true if the link is silent or obsolete, and stays open only until another connection works.
@@ -280,14 +277,14 @@ impl Link {
     }
 
     /// Spawns the link's tasks. The returned task ends after the link's last event was delivered, and returns true if
-    /// that was `Down`. `redial` is called repeatedly while the link is stalled.
+    /// that was `Down`.
     pub(super) fn run<E, F>(
         self: &Arc<Self>,
         stream: PeerStream,
         queues: Queues,
         predecessor: Option<JoinHandle<bool>>,
         events: mpsc::Sender<TransportEvent>,
-        redial: impl Fn() + Send + Sync + 'static,
+        watch: Watch<impl Fn() + Send + Sync + 'static>,
         ended: E,
     ) -> JoinHandle<bool>
     where
@@ -306,7 +303,7 @@ impl Link {
                 let Peer { certificate: Certificate { node, granted, .. }, advertise, incarnation, .. } = link.peer;
                 let _ = events.send(TransportEvent::Up { node, granted, address: advertise, incarnation }).await;
             }
-            let violation = link.retired.run_until_cancelled(link.read(&mut reader, &events, redial)).await.flatten();
+            let violation = link.retired.run_until_cancelled(link.read(&mut reader, &events, watch)).await.flatten();
             // The end of a link that still works must not reach the peer before the start of its successor.
             let is_in_use = link.has_streams() || link.relay.is_some();
             if link.replaced.load(Ordering::SeqCst) && is_in_use && violation.is_none() {
@@ -335,11 +332,11 @@ impl Link {
         &self,
         reader: &mut ReadHalf<PeerStream>,
         events: &mpsc::Sender<TransportEvent>,
-        redial: impl Fn(),
+        Watch { sockets, redial }: Watch<impl Fn()>,
     ) -> Option<String> {
         let from = self.peer.certificate.node;
         let mut buffer = BytesMut::new();
-        let mut silence = Duration::ZERO;
+        let mut silence = Silence::default();
         loop {
             buffer.reserve(READ_BYTES);
             let started = Instant::now();
@@ -351,21 +348,21 @@ impl Link {
             match read {
                 None => events.send(TransportEvent::DataReceived { from }).await.ok()?,
                 Some(Err(_)) => {
-                    silence += counted_silence(started.elapsed());
-                    let patience = *self.patience.lock();
-                    if silence >= patience {
-                        return None;
-                    }
-                    if silence > HEALTHY_SILENCE_MAX && patience > SILENCE_MAX {
-                        self.stalled.store(true, Ordering::Relaxed);
-                        redial();
+                    let is_acknowledged = self.socket(&sockets).is_some_and(|socket| socket.ack_wait < SILENCE_STEP);
+                    match silence.step(started.elapsed(), is_acknowledged, *self.patience.lock()) {
+                        Verdict::Wait => {}
+                        Verdict::Redial => {
+                            self.stalled.store(true, Ordering::Relaxed);
+                            redial();
+                        }
+                        Verdict::Close => return None,
                     }
                     continue;
                 }
                 Some(Ok(Err(_) | Ok(0))) => return None,
                 Some(Ok(Ok(_))) => {}
             }
-            silence = Duration::ZERO;
+            silence = Silence::default();
             self.stalled.store(false, Ordering::Relaxed);
             self.last_read_ms.store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
             // A ping may be waiting behind bulk data, so the keep-alive of a link in use stands in for its answer.
@@ -395,7 +392,7 @@ impl Link {
     /// newer ones have overtaken them.
     async fn drain(&self, reader: &mut ReadHalf<PeerStream>) {
         // TCP doubles its timeout, so a connection stalls for up to twice as long as the outage.
-        let limit = *self.patience.lock() * 2;
+        let limit = self.patience.lock().limit() * 2;
         let mut discarded = vec![0; READ_BYTES];
         let mut used_at = Instant::now();
         // The last bytes of a stream may still be on their way after it was dropped here.
@@ -452,11 +449,6 @@ impl Link {
     }
 }
 
-/// Returns how much of a timed-out read counts as silence of the peer.
-fn counted_silence(waited: Duration) -> Duration {
-    if waited < SILENCE_STEP + STEP_OVERRUN_MAX { SILENCE_STEP } else { Duration::ZERO }
-}
-
 /// A complete message.
 #[derive(Debug, PartialEq)]
 enum Received {
@@ -494,17 +486,6 @@ mod tests {
     use shoal_protocol::WallTime;
 
     use super::*;
-
-    #[test]
-    fn a_local_stall_does_not_count_as_silence() {
-        for (waited_ms, want_ms) in [(1334, 1334), (1833, 1334), (1834, 0), (4000, 0), (60_000, 0)] {
-            assert_eq!(
-                counted_silence(Duration::from_millis(waited_ms)),
-                Duration::from_millis(want_ms),
-                "{waited_ms}"
-            );
-        }
-    }
 
     #[test]
     fn frames_are_taken_whole_and_in_order() {

@@ -51,6 +51,8 @@ pub(super) struct SocketInfo {
     pub(super) segments: Segments,
     /// True if data waits for the congestion window.
     pub(super) has_backlog: bool,
+    /// Time since the last acknowledgement; zero if no data waits for one.
+    pub(super) ack_wait: Duration,
     /// The path MTU in bytes, as far as ICMP has told it.
     pub(super) mtu: u32,
 }
@@ -102,6 +104,7 @@ impl Sockets {
         let result = unsafe {
             libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut length)
         };
+        let is_delivered = info.tcpi_unacked == 0 && info.tcpi_notsent_bytes == 0;
         (result == 0 && info.tcpi_min_rtt != u32::MAX).then(|| SocketInfo {
             local: entry.local,
             round_trip_min: Duration::from_micros(info.tcpi_min_rtt.into()),
@@ -115,6 +118,7 @@ impl Sockets {
                     .saturating_sub(info.tcpi_retransmits.into()),
             },
             has_backlog: info.tcpi_notsent_bytes > 0,
+            ack_wait: Duration::from_millis(if is_delivered { 0 } else { info.tcpi_last_ack_recv.into() }),
             mtu: info.tcpi_pmtu,
         })
     }

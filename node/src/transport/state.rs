@@ -162,7 +162,7 @@ impl SharedState {
 
     /// Describes the socket of a link; `None` if the link is relayed.
     pub(super) fn socket_of(&self, link: &Link) -> Option<SocketInfo> {
-        self.sockets.info(link.remote, link.started).filter(|_| link.relay.is_none())
+        link.socket(&self.sockets)
     }
 
     pub(super) fn sample(&self, link: &Link) -> LinkSample {

@@ -64,6 +64,26 @@ fn reads_work(worker: Node<'_>) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
+fn a_worker_keeps_its_link_to_a_manager_that_stands_still() -> Result<()> {
+    let cluster = cluster(2, Driver::Embedded, |config| config.managers = 1)?;
+    cluster.form()?;
+    check(&cluster, keeps_link(&cluster))
+}
+
+fn keeps_link(lab: &Lab) -> Result<()> {
+    let closed = || anyhow::Ok(std::fs::read_to_string(lab.node(2).log_path())?.matches(" disconnected ").count());
+    let before = closed()?;
+    lab.node(1).pause()?;
+    std::thread::sleep(PAUSE * 2); // this is the fault, not a wait for its effect
+    lab.node(1).resume()?;
+    wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
+    ensure!(closed()? == before, "the worker closed its link");
+    lab.cut(&[1])?;
+    wait_until("a cut cable closes the link", WAIT, || Ok(closed()? > before)).map(drop)
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_holder_that_stood_still_changes_nothing() -> Result<()> {
     let cluster = cluster(5, Driver::Embedded, |config| config.managers = 3)?;
     cluster.form()?;

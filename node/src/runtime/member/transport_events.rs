@@ -10,7 +10,7 @@ use shoal_protocol::token::Role;
 
 use super::Member;
 use crate::runtime::clock;
-use crate::transport::{PeerStream, Refusal, TransportEvent};
+use crate::transport::{Patience, PeerStream, Refusal, TransportEvent};
 
 impl Member {
     pub(super) fn handle_transport_event(&mut self, event: TransportEvent) {
@@ -100,7 +100,9 @@ impl Member {
 
     /// Keeps a silent link open for as long as the failure detector at either end waits.
     pub(super) fn update_patience(&self, node: NodeId) {
-        self.transport.set_patience(node, self.control.nodes().link_timeout(node, clock::now().time));
+        let nodes = self.control.nodes();
+        let timeout = nodes.link_timeout(node, clock::now().time);
+        self.transport.set_patience(node, Patience { timeout, is_gone: nodes.health(node).is_gone() });
     }
 
     /// Serves this node's API to another node over one connection.

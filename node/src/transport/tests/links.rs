@@ -142,7 +142,7 @@ async fn a_message_for_one_run_of_a_daemon_does_not_reach_the_next() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_peer_is_down_after_a_few_seconds() {
+async fn a_silent_peer_is_down_soon_once_it_has_failed() {
     let cluster = TestCluster::new();
     let mut a = cluster.node(Role::Manager).await;
     let mut b = cluster.node(Role::Manager).await;
@@ -151,14 +151,18 @@ async fn a_silent_peer_is_down_after_a_few_seconds() {
     a.expect_up(b.id).await;
     b.expect_up(a.id).await;
     // An idle link stays open.
-    let idle = tokio::time::timeout(link::SILENCE_MAX + Duration::from_secs(2), a.expect_down(b.id)).await;
+    let idle = tokio::time::timeout(silence::SILENCE_MAX + Duration::from_secs(2), a.expect_down(b.id)).await;
     assert!(idle.is_err(), "an idle link was closed");
     cut.cancel();
+    // The proxy's kernel still acknowledges, so the peers count as busy until they are declared failed.
+    let failed = Patience { is_gone: true, ..Patience::default() };
+    a.handle.set_patience(b.id, failed);
+    b.handle.set_patience(a.id, failed);
     a.expect_down(b.id).await;
     b.expect_down(a.id).await;
 }
 
-/// Forwards bytes until it is cut. Then it keeps its connections open but forwards nothing, like an unplugged cable.
+/// Forwards bytes until it is cut. Then it keeps its connections open but forwards nothing, like a daemon that hangs.
 struct Proxy;
 
 impl Proxy {

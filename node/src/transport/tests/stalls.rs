@@ -42,8 +42,8 @@ async fn a_stalled_link_is_replaced_and_keeps_its_tunnels() {
     a.handle.set_peers([(b.id, vec![proxy(b.address(), stalled).await])].into());
     a.expect_up(b.id).await;
     b.expect_up(a.id).await;
-    a.handle.set_patience(b.id, DEADLINE * 2);
-    b.handle.set_patience(a.id, DEADLINE * 2);
+    a.handle.set_patience(b.id, Patience { timeout: DEADLINE * 2, is_gone: false });
+    b.handle.set_patience(a.id, Patience { timeout: DEADLINE * 2, is_gone: false });
     let (mut near, mut far) = tunnel(&a, &mut b).await;
     let mut packets = a.handle.open_packets(b.id).await.unwrap();
     let first = a.handle.shared.link(b.id).unwrap().connection;

@@ -17,6 +17,9 @@ use crate::{WAIT, check, cluster, serve, wait_well};
 /// Time for which the holder is suspended. It is longer than a lease.
 const PAUSE: Duration = Duration::from_secs(5);
 
+/// Time in which a cut cable has to close a link. It is less than a busy peer gets.
+const CUT_WAIT: Duration = Duration::from_secs(18);
+
 /// Pause between two checks of the leases.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
@@ -79,7 +82,7 @@ fn keeps_link(lab: &Lab) -> Result<()> {
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
     ensure!(closed()? == before, "the worker closed its link");
     lab.cut(&[1])?;
-    wait_until("a cut cable closes the link", WAIT, || Ok(closed()? > before)).map(drop)
+    wait_until("a cut cable closes the link", CUT_WAIT, || Ok(closed()? > before)).map(drop)
 }
 
 #[test]

@@ -136,22 +136,22 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     }
 
     /// Tells a task to end. If its node has not reported the task yet, its resources are free at once.
-    fn shut_down(&mut self, task: &mut SlotTask, last_seen: Option<TaskState>, note: &str) {
-        self.release_resources(task);
-        shut_down(task, last_seen, note);
+    fn shut_down(&mut self, slot: &mut Slot, position: usize, last_seen: Option<TaskState>, note: &str) {
+        self.release_resources(slot, &slot.tasks[position]);
+        shut_down(&mut slot.tasks[position], last_seen, note);
     }
 
     /// Removes a task that is about to end from its node's account, if the node has not reported the task yet.
-    fn release_resources(&mut self, task: &SlotTask) {
+    fn release_resources(&mut self, slot: &Slot, task: &SlotTask) {
         let Some(node) = task.node.filter(|_| should_run(task) && self.state(task).is_none()) else { return };
         let reservations = |task: &SlotTask| {
             template_of(task).map(|template| Reservations::clone(&template.resources.reservations)).unwrap_or_default()
         };
         let own = reservations(task);
         let resources = TaskResources { reservations: &own, ports: &task.ports, generic: &task.generic };
-        match if is_held_back(task) { self.colocated_task(task).cloned() } else { None } {
+        match if is_held_back(task) { self.colocated_task(slot, task) } else { None } {
             Some(other) => {
-                let own = reservations(&other);
+                let own = reservations(other);
                 let others = TaskResources { reservations: &own, ports: &other.ports, generic: &other.generic };
                 self.cluster.vacate_extra(node, resources, others);
             }
@@ -331,7 +331,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                 } else if let Some(reason) = self.eviction_reason(task) {
                     if self.mode.is_job() {
                         // Its work starts elsewhere only after it has ended here.
-                        self.shut_down(&mut slot.tasks[position], None, reason);
+                        self.shut_down(slot, position, None, reason);
                         return;
                     }
                     self.replace(name, slot, reason, KeepUntil::Now);

@@ -33,6 +33,11 @@ pub(super) fn head(slot: &Slot) -> Option<usize> {
     slot.tasks.iter().position(should_run)
 }
 
+/// Returns the positions of the tasks that should run, starting at `first`.
+pub(super) fn current_positions(slot: &Slot, first: usize) -> Vec<usize> {
+    (first..slot.tasks.len()).filter(|position| should_run(&slot.tasks[*position])).collect()
+}
+
 /// Returns whether the newest task that should run has no node yet.
 pub(super) fn is_pending(slot: &Slot) -> bool {
     head(slot).is_some_and(|position| slot.tasks[position].node.is_none())

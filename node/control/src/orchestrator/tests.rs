@@ -577,3 +577,11 @@ fn a_successor_takes_the_place_of_a_task_that_still_ends_on_a_returned_node() {
     let drain = |node| Step::Availability(node, Availability::Drain);
     converges(vec![drain(2), Agents, Fail(3), Agents, drain(4), drain(1), StartFirst(true), Return(3)], false).unwrap();
 }
+
+#[test]
+fn a_successor_that_is_cancelled_in_its_first_plan_frees_no_memory_of_its_predecessor() {
+    use Step::{Agents, End, Fail, Image, Return, Scale, StartFirst};
+    let update = [Image(true), Fail(1), Scale(6), Fail(2), StartFirst(true), Agents, Image(false)];
+    let loss = [End(2, TaskState::Complete), Agents, Fail(4), Scale(4), Return(4)];
+    converges([&update[..], &loss, &[StartFirst(false), Image(true), Fail(4)]].concat(), false).unwrap();
+}

@@ -39,8 +39,8 @@ pub(super) fn ensure_per_node(reconciler: &mut Reconciler<'_, '_>) {
 fn shut_down_slot(reconciler: &mut Reconciler<'_, '_>, name: SlotName) {
     let Some(mut slot) = reconciler.slots.remove(&name) else { return };
     slot.tasks.retain(|task| task.node.is_some() || !slot::should_run(task));
-    for task in slot.tasks.iter_mut().filter(|task| slot::should_run(task)) {
-        reconciler.shut_down(task, None, "");
+    for position in slot::current_positions(&slot, 0) {
+        reconciler.shut_down(&mut slot, position, None, "");
     }
     reconciler.slots.insert(name, slot);
 }

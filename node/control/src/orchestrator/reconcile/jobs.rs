@@ -51,12 +51,12 @@ impl Reconciler<'_, '_> {
                     let task = &slot.tasks[position];
                     if Some(position) == done {
                         if should_run(task) || task.last_seen != Some(TaskState::Complete) {
-                            reconciler.shut_down(&mut slot.tasks[position], Some(TaskState::Complete), "");
+                            reconciler.shut_down(slot, position, Some(TaskState::Complete), "");
                         }
                     } else if should_run(task) && (done.is_some() || task.index != index || reconciler.desired.is_idle)
                     {
                         let state = reconciler.state(task);
-                        reconciler.shut_down(&mut slot.tasks[position], state, "");
+                        reconciler.shut_down(slot, position, state, "");
                     }
                 }
                 // Tasks that never had a node are not kept as history.

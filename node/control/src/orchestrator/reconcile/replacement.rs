@@ -5,7 +5,7 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::value::{Slot, SlotTask};
 
 use super::Reconciler;
-use crate::orchestrator::slot::{KeepUntil, should_run};
+use crate::orchestrator::slot::{KeepUntil, current_positions};
 use crate::orchestrator::template_of;
 use crate::scheduler::{Refusals, Request};
 
@@ -51,12 +51,13 @@ impl Reconciler<'_, '_> {
         position: usize,
         mut should_stop: impl FnMut(&mut Self, &SlotTask) -> bool,
     ) {
-        for task in slot.tasks[position + 1..].iter_mut().filter(|task| should_run(task)) {
+        for position in current_positions(slot, position + 1) {
+            let task = &mut slot.tasks[position];
             if should_stop(self, task) {
                 let state = self.state(task);
                 let reason = if self.is_abandoned(task) { Some("its node failed") } else { self.eviction_reason(task) };
                 task.note.clear(); // it told why the task was still there
-                self.shut_down(task, state, reason.unwrap_or_default());
+                self.shut_down(slot, position, state, reason.unwrap_or_default());
             }
         }
     }
@@ -66,11 +67,12 @@ impl Reconciler<'_, '_> {
     pub(super) fn replace(&mut self, name: SlotName, slot: &mut Slot, reason: &str, until: KeepUntil) {
         let stops_first = self.stops_first(slot);
         if stops_first && !slot.current().any(|task| self.keeps_running(task)) {
-            for task in slot.tasks.iter_mut().filter(|task| should_run(task)) {
+            for position in current_positions(slot, 0) {
+                let task = &slot.tasks[position];
                 if !self.is_abandoned(task) {
                     let state = self.state(task);
                     let eviction = self.eviction_reason(task);
-                    self.shut_down(task, state, eviction.unwrap_or_default());
+                    self.shut_down(slot, position, state, eviction.unwrap_or_default());
                 }
             }
             if self.is_stopping(slot) {
@@ -79,12 +81,13 @@ impl Reconciler<'_, '_> {
         }
         self.add_task(name, slot, stops_first);
         let has_node = slot.tasks.first().is_some_and(|task| task.node.is_some());
-        for task in slot.tasks[1..].iter_mut().filter(|task| should_run(task)) {
+        for position in current_positions(slot, 1) {
+            let task = &slot.tasks[position];
             let eviction = self.eviction_reason(task);
             let may_be_adopted = !has_node && until == KeepUntil::Placed && eviction.is_none();
             if !self.keeps_running(task) && !may_be_adopted {
                 let state = self.state(task);
-                self.shut_down(task, state, eviction.unwrap_or(reason));
+                self.shut_down(slot, position, state, eviction.unwrap_or(reason));
             }
         }
         let why = slot.tasks.first().filter(|task| task.node.is_none()).map(|task| task.note.clone());

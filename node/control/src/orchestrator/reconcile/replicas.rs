@@ -37,7 +37,7 @@ pub(super) fn scale(reconciler: &mut Reconciler<'_, '_>, replicas: u64) {
 /// Tells all tasks of a slot to end, so that the slot can be removed.
 pub(super) fn discard(reconciler: &mut Reconciler<'_, '_>, name: SlotName) {
     let Some(mut slot) = reconciler.slots.remove(&name) else { return };
-    slot.tasks.iter().for_each(|task| reconciler.release_resources(task));
+    slot.tasks.iter().for_each(|task| reconciler.release_resources(&slot, task));
     slot::discard(&mut slot, |task| reconciler.runs_nowhere(task));
     reconciler.slots.insert(name, slot);
 }

@@ -34,7 +34,7 @@ impl Reconciler<'_, '_> {
         let has_older_task = slot.tasks[position + 1..].iter().any(|task| should_run(task) && !self.is_abandoned(task));
         if !is_rejected && !self.may_restart(name, slot, position, state) {
             if !has_older_task {
-                self.shut_down(&mut slot.tasks[position], Some(state), &note);
+                self.shut_down(slot, position, Some(state), &note);
                 self.needs_another_round |= self.mode.is_job(); // another slot gets its turn
             }
             return;
@@ -54,7 +54,7 @@ impl Reconciler<'_, '_> {
         } else {
             self.observations.note_restart(name, slot.tasks[position].index, now);
         }
-        self.shut_down(&mut slot.tasks[position], Some(state), &note);
+        self.shut_down(slot, position, Some(state), &note);
         let may_stay =
             |task: &SlotTask| should_run(task) && !self.is_abandoned(task) && self.eviction_reason(task).is_none();
         if !slot.tasks.iter().any(may_stay) {

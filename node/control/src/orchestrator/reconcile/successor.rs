@@ -73,8 +73,7 @@ impl Reconciler<'_, '_> {
     }
 
     /// Returns the other task of a held-back task's slot on the same node. The two share their resources.
-    pub(super) fn colocated_task(&self, held: &SlotTask) -> Option<&SlotTask> {
-        let slot = self.input.slots.values().find(|slot| slot.tasks.iter().any(|task| task.id == held.id))?;
+    pub(super) fn colocated_task<'s>(&self, slot: &'s Slot, held: &SlotTask) -> Option<&'s SlotTask> {
         let report = |task: &SlotTask| (self.input.report)(task.node?, task.id);
         slot.tasks.iter().find(|task| task.id != held.id && task.node == held.node && occupies(task, report(task)))
     }
@@ -87,7 +86,7 @@ impl Reconciler<'_, '_> {
             slot.tasks[position + 1..].iter().any(|other| self.serves(other) && self.desired.matches(other));
         let eviction = if is_lost(task, self.cluster) { Some("its node failed") } else { self.eviction_reason(task) };
         if is_redundant || eviction.is_some() {
-            self.shut_down(&mut slot.tasks[position], state, eviction.unwrap_or_default());
+            self.shut_down(slot, position, state, eviction.unwrap_or_default());
             self.needs_another_round = true;
             return;
         }

@@ -9,7 +9,7 @@ use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, TaskId, TaskState};
 
 use super::Reconciler;
-use crate::orchestrator::slot::{self, head, should_run};
+use crate::orchestrator::slot::{self, current_positions, head, should_run};
 use crate::orchestrator::template_of;
 use crate::scheduler::TaskResources;
 use crate::updater::{self, Change, Phase};
@@ -169,8 +169,8 @@ impl Reconciler<'_, '_> {
             self.add_task(name, slot, stops_first);
             return;
         }
-        for task in slot.tasks.iter_mut().filter(|task| should_run(task)) {
-            self.shut_down(task, None, "");
+        for position in current_positions(slot, 0) {
+            self.shut_down(slot, position, None, "");
         }
         if !self.is_stopping(slot) {
             self.add_task(name, slot, stops_first);
@@ -200,10 +200,10 @@ impl Reconciler<'_, '_> {
     }
 
     fn stop_others(&mut self, slot: &mut Slot, kept: Option<usize>) {
-        for (position, task) in slot.tasks.iter_mut().enumerate() {
-            if Some(position) != kept && should_run(task) {
-                let state = self.state(task);
-                self.shut_down(task, state, "");
+        for position in current_positions(slot, 0) {
+            if Some(position) != kept {
+                let state = self.state(&slot.tasks[position]);
+                self.shut_down(slot, position, state, "");
             }
         }
     }

@@ -23,7 +23,7 @@ use names::{
 pub enum Handler {
     /// This node's daemon.
     Node,
-    /// This node's daemon, but only for requests of other nodes.
+    /// This node's daemon, but only for requests of other nodes or during a transfer from one.
     Peers,
     /// The Docker Engine behind the node, if there is one.
     Engine,
@@ -122,7 +122,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
     node("POST", "/shoal/volumes/{name}/take", |_| {
         query(VOLUMES, vec![("from", json!("<node>")), ("ticket", json!("0123456789abcdef0123456789abcdef"))])
     }),
-    node("POST", "/shoal/moves/{ticket}/finish", |_| plain(TICKETS)),
+    peers("/shoal/moves/{ticket}/finish", |_| plain(TICKETS)),
     peers("/shoal/moves/{ticket}/files", |_| query(TICKETS, vec![("have", json!(0)), ("last", json!(1))])),
     node("POST", "/shoal/volumes/{name}/promote", |_| body(VOLUMES, json!({"DryRun": true, "ToID": "<node>"}))),
     peers("/shoal/standby/round", |_| plain(NO_NAMES)),

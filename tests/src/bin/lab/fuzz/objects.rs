@@ -54,6 +54,8 @@ impl Objects {
                 known.versions.insert("/nodes/self".to_owned(), version);
             }
         }
+        let exec = known.identifiers["<task>"].iter().find_map(|task| create_exec(socket, task));
+        known.identifiers.insert("<exec>", exec.into_iter().collect());
         let swarm = get(socket, "/swarm").unwrap_or_default();
         known.versions.extend(swarm["Version"]["Index"].as_u64().map(|version| ("/swarm".to_owned(), version)));
         known
@@ -62,7 +64,7 @@ impl Objects {
     /// Replaces the placeholders in `text` with existing identifiers and with the version of the object at `path`.
     pub fn fill(&self, text: &str, path: &str, choice: usize) -> String {
         let mut text = text.to_owned();
-        for (stands_for, ..) in LISTS {
+        for stands_for in LISTS.iter().map(|(stands_for, ..)| *stands_for).chain(["<exec>"]) {
             if text.contains(stands_for) {
                 let ids = self.identifiers.get(stands_for).filter(|ids| !ids.is_empty());
                 text = text.replace(stands_for, ids.map_or("nosuch", |ids| ids[choice % ids.len()].as_str()));
@@ -90,6 +92,13 @@ impl Shared {
             *place = Arc::new(known);
         }
     }
+}
+
+/// Creates an exec instance, as no endpoint lists those. Returns `None` if the task does not run.
+fn create_exec(socket: &Path, task: &str) -> Option<String> {
+    let body = r#"{"Cmd": ["/whoami", "work", "1"], "AttachStdout": true}"#;
+    let answer = http::unix(socket, "POST", &format!("/tasks/{task}/exec"), body, WAIT).ok()?;
+    Some(serde_json::from_slice::<Value>(&answer.body).ok()?["Id"].as_str()?.to_owned())
 }
 
 fn get(socket: &Path, path: &str) -> Result<Value> {

@@ -107,7 +107,7 @@ pub fn to(chosen: usize, random: &mut StdRng, known: &Objects) -> Request {
 /// Replaces the placeholder in an endpoint's path with a name.
 fn path(endpoint: &Endpoint, names: &[&str], random: &mut StdRng) -> String {
     let Some((before, rest)) = endpoint.path.split_once('{') else { return endpoint.path.to_owned() };
-    let after = rest.split_once('}').map_or("", |(_, after)| after);
+    let after = &rest.split_once('}').map_or("", |(_, after)| after).replace("{exec}", "<exec>");
     // The rest of a path whose name may contain slashes is `/json`, as in `GET /images/{name}/json`.
     let after = if rest.starts_with('*') && endpoint.method == "GET" { "/json" } else { after };
     let name = match random.random_range(0..12) {

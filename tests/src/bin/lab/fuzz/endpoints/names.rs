@@ -15,5 +15,5 @@ pub(super) const SHOWN_IMAGES: &[&str] =
     &["shoal/whoami:latest", "shoal/whoami", "fuzz:1", "nosuch:1", "<image>", "a/b/c@sha256:00"];
 pub(super) const VOLUMES: &[&str] = &["vol", "vol", "nosuch"];
 pub(super) const TICKETS: &[&str] = &["0123456789abcdef0123456789abcdef", "a"];
-pub(super) const EXECS: &[&str] = &["nosuch", "a"];
+pub(super) const EXECS: &[&str] = &["<exec>", "<exec>", "nosuch", "a"];
 pub(super) const NO_NAMES: &[&str] = &[];

@@ -154,7 +154,10 @@ fn serve(lab: &Lab) -> Result<()> {
 fn serve_in_swarm(hosts: &Hosts, with_encryption: bool) -> Result<()> {
     let ask = |host, path: &str, body: &Value| call(&hosts.socket(host), "POST", path, body, START_WAIT);
     let own = |host| json!({"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": SWARM.address(host).to_string()});
-    ask(1, "/swarm/init", &own(1))?;
+    let mut init = own(1);
+    // A busy emulator misses heartbeats of five seconds.
+    init["Spec"] = json!({"Dispatcher": {"HeartbeatPeriod": Duration::from_secs(120).as_nanos()}});
+    ask(1, "/swarm/init", &init)?;
     let tokens = call(&hosts.socket(1), "GET", "/swarm", &Value::Null, START_WAIT)?;
     let mut join = own(2);
     join["RemoteAddrs"] = json!([format!("{}:2377", SWARM.address(1))]);

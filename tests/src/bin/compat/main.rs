@@ -120,7 +120,8 @@ fn record(peer: Peer, args: &Args, scripts: &BTreeMap<String, String>) -> Result
     let mut records = Records::new();
     let begun = Instant::now();
     let clients = Clients { docker: args.docker.clone(), newest: args.newest.clone() };
-    let cluster = Cluster::create(peer, &args.dir, clients)?;
+    let cluster = Cluster::create(peer, &args.dir, clients)
+        .inspect_err(|error| println!("{}: failed to start: {error:#}", peer.name()))?;
     println!("{}: started in {:.1} s", peer.name(), begun.elapsed().as_secs_f64());
     for (name, text) in scripts {
         let begun = Instant::now();

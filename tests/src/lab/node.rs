@@ -301,6 +301,7 @@ impl Node<'_> {
         process::signal(&held, Signal::KILL);
         let killed_at = Instant::now();
         let id = self.id().unwrap_or_default();
+        process::thaw(&id);
         self.wait_gone("all its processes are gone", || {
             let left = processes();
             process::signal(&process::hold(left.iter().copied()), Signal::KILL);

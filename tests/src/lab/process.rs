@@ -101,6 +101,14 @@ fn processes_below(directory: &Path) -> BTreeSet<i32> {
     pids
 }
 
+/// Thaws the paused containers of a node. With cgroup v1, a frozen process does not end even after SIGKILL.
+pub fn thaw(node_id: &str) {
+    for container in cgroups_of(node_id).iter().flat_map(fs::read_dir).flatten().flatten() {
+        // Only the freezer's hierarchy has this file.
+        let _ = fs::write(container.path().join("freezer.state"), "THAWED");
+    }
+}
+
 /// Removes the empty cgroups of a node.
 pub fn remove_cgroups(node_id: &str) {
     fn remove(directory: &Path) {

@@ -79,10 +79,14 @@ class Nodes:
             self.hostnames[container] = next((done.stdout.decode().strip() for done in said if not done.returncode), "")
         return self.hostnames[container]
 
+    def remove_services(self) -> bool:
+        """Tries to remove all services, and returns whether that succeeded. In an emulator, Swarm's writes can time out."""
+        names = self.must("service", "ls", "--format", "{{.Name}}")
+        return not names or not self.run("service", "rm", *names).returncode
+
     def clear(self, image):
         """Removes all services and networks, and an image."""
-        for name in self.must("service", "ls", "--format", "{{.Name}}"):
-            self.must("service", "rm", name)
+        wait("all services are removed", self.remove_services)
         # Swarm may have left a container of an earlier script behind.
         of_image = ["ps", "-aq", "--filter", f"ancestor={image}"]
         wait("no task has a container", lambda: not any(self.must(*of_image, socket=socket) for socket in self.sockets))

@@ -204,6 +204,7 @@ impl Screen {
                     }
                 }
                 '\r' => x = 0,
+                '\n' if y + 1 == screen.cells.len() => screen.scroll(),
                 '\n' => y += 1,
                 character if character.is_control() => {}
                 letter => {
@@ -215,6 +216,12 @@ impl Screen {
             }
         }
         screen
+    }
+
+    /// Moves all rows up by one.
+    fn scroll(&mut self) {
+        self.cells.remove(0);
+        self.cells.push(vec![Self::EMPTY; self.columns]);
     }
 
     /// Clears everything to the right of a position and below it.
@@ -301,6 +308,11 @@ mod tests {
         assert_eq!(screen.text(), "one\ntwo  x\n");
         assert_eq!(screen.html().matches("<span").count(), 3);
         assert_eq!(Screen::draw("one\r\ntwo\r\nlast\u{1b}[2;2H\u{1b}[J", (6, 3)).text(), "one\nt\n\n");
+    }
+
+    #[test]
+    fn a_line_break_in_the_last_row_scrolls() {
+        assert_eq!(Screen::draw("one\r\ntwo\r\nthree", (6, 2)).text(), "two\nthree\n");
     }
 
     #[test]

@@ -92,7 +92,7 @@ run_simulation() {
 }
 
 part embedded 2 'the embedded driver with real containers, and unit tests that need root'
-claims "(binary(drivers) & test(/^embedded::/) - $BESIDE_ENGINE) | (kind(lib) & package(/^shoal-(node|containers|images)$/) - $HELPERS)"
+claims "(binary(drivers) & test(/^embedded::/) - $BESIDE_ENGINE) | (kind(lib) & package(/^shoal-(node|containers|images|network)$/) - $HELPERS)"
 run_embedded() {
   prepare_clusters
   run_claimed

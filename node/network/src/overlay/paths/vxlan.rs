@@ -47,6 +47,8 @@ impl Vxlan {
             return Ok(Self { index: link.header.index, secret, ..device });
         }
         site.remove(PathKind::Vxlan).await?;
+        // Its chain belonged to the removed device.
+        nft("table netdev shoal {}\ndelete table netdev shoal\n").await?;
         // With a checksum, the receiver's network card and kernel can merge segments.
         let link = LinkVxlan::new(name, VNI).port(port).learning(false).udp_csum(true);
         site.create(if site.is_ipv6 { link.local6(Ipv6Addr::UNSPECIFIED) } else { link }.build()).await?;
@@ -167,13 +169,20 @@ fn parse_entry(message: &NeighbourMessage) -> Option<Entry> {
     Some((message.header.family, address.filter(|address| !address.is_multicast())?, mac?))
 }
 
+fn format_mac(mac: [u8; 6]) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
 /// Returns the rules that accept each peer's frames from its own addresses, and drop all others.
+///
+/// A packet that passes during the change must still find the old rules. The kernel ensures that for the rules of a
+/// chain that stays, but not for a deleted chain or the elements of a map. So the table is only flushed, and has no map.
 fn rules(secret: PathKey, peers: &[Peer]) -> String {
-    let mut text = "table netdev shoal {}\ndelete table netdev shoal\ntable netdev shoal {\n".to_owned();
-    let mut senders = Vec::new();
+    let mut text = "table netdev shoal {}\nflush table netdev shoal\ntable netdev shoal {\n".to_owned();
+    let mut senders = String::new();
     for (number, peer) in peers.iter().enumerate() {
-        let mac = secret.mac_for(peer.path.node).map(|byte| format!("{byte:02x}")).join(":");
-        senders.push(format!("{mac} : jump peer{number}"));
+        let mac = format_mac(secret.mac_for(peer.path.node));
+        let _ = writeln!(senders, "ether daddr {mac} jump peer{number}");
         let _ = writeln!(text, "chain peer{number} {{");
         for (first, prefix) in &peer.blocks {
             let family = if first.is_ipv4() { "ip" } else { "ip6" };
@@ -183,8 +192,80 @@ fn rules(secret: PathKey, peers: &[Peer]) -> String {
     }
     let device = interface(PathKind::Vxlan);
     let _ = writeln!(text, "chain senders {{ type filter hook ingress device \"{device}\" priority 0;");
-    if !senders.is_empty() {
-        let _ = writeln!(text, "ether daddr vmap {{ {} }}", senders.join(", "));
+    text + &senders + "drop\n}\n}\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::UdpSocket;
+    use std::process::Command;
+    use std::thread;
+    use std::time::Duration;
+
+    use rustix::thread::{UnshareFlags, gettid, unshare_unsafe};
+    use shoal_control::overlay::paths::PathConfig;
+    use shoal_protocol::NodeId;
+
+    use super::*;
+
+    fn run(program: &str, args: &[&str]) {
+        assert!(Command::new(program).args(args).status().unwrap().success(), "{program} {args:?}");
     }
-    text + "drop\n}\n}\n"
+
+    fn ip(command: &str) {
+        run("ip", &command.split(' ').collect::<Vec<_>>());
+    }
+
+    fn enter_new_network() {
+        // SAFETY: only the network namespace is unshared, file descriptor tables stay shared.
+        unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.unwrap();
+    }
+
+    /// Returns a sender of frames to `mac`, and a receiver in this thread's network. A veth stands in for the device.
+    fn sockets(mac: [u8; 6]) -> (UdpSocket, UdpSocket) {
+        let device = interface(PathKind::Vxlan);
+        let here = gettid().as_raw_nonzero();
+        let sender = thread::spawn(move || {
+            enter_new_network();
+            ip(&format!("link add out up type veth peer name {device} netns {here}"));
+            ip("address add 192.0.2.1/24 dev out");
+            ip(&format!("neighbour add 192.0.2.2 lladdr {} dev out", format_mac(mac)));
+            UdpSocket::bind("192.0.2.1:9").unwrap()
+        });
+        let sender = sender.join().unwrap();
+        ip(&format!("address add 192.0.2.2/24 dev {device}"));
+        ip(&format!("link set {device} up"));
+        (sender, UdpSocket::bind("192.0.2.2:9").unwrap())
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_peer_loses_no_packet_while_the_rules_change_and_all_once_it_is_removed() {
+        enter_new_network();
+        let key = PathKey([1; 32]);
+        let kind = PathKind::Vxlan;
+        let (sender, receiver) = sockets(key.mac_for(NodeId(1)));
+        receiver.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
+        let arrives = || {
+            sender.send_to(b"ping", receiver.local_addr().unwrap()).unwrap();
+            rustix::io::retry_on_intr(|| rustix::io::read(&receiver, &mut [0; 4])).is_ok()
+        };
+        let endpoint = sender.local_addr().unwrap();
+        let peers = [2, 1].map(|node| Peer {
+            path: PathConfig { node: NodeId(node), kind, key, endpoint, attempt: 0, mtu: 1420, is_up: true },
+            blocks: [(endpoint.ip(), 32)].into(),
+        });
+        let set = |peers: &[Peer]| run("nft", &[&rules(key, peers)]);
+
+        set(&peers);
+        assert!((0..5).any(|_| arrives()), "the link does not come up");
+        thread::scope(|scope| {
+            let changes = scope.spawn(|| (0..=400).for_each(|round| set(&peers[round % 2..])));
+            while !changes.is_finished() {
+                assert!(arrives(), "a packet was lost");
+            }
+        });
+        set(&peers[..1]);
+        assert!(!arrives(), "a removed peer is accepted");
+    }
 }

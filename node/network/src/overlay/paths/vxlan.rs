@@ -176,7 +176,7 @@ fn format_mac(mac: [u8; 6]) -> String {
 /// Returns the rules that accept each peer's frames from its own addresses, and drop all others.
 ///
 /// A packet that passes during the change must still find the old rules. The kernel ensures that for the rules of a
-/// chain that stays, but not for a deleted chain or the elements of a map. So the table is only flushed, and has no map.
+/// chain that stays, but not for a deleted chain or the elements of a map. So the table is flushed, and has no map.
 fn rules(secret: PathKey, peers: &[Peer]) -> String {
     let mut text = "table netdev shoal {}\nflush table netdev shoal\ntable netdev shoal {\n".to_owned();
     let mut senders = String::new();

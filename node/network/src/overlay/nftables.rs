@@ -239,7 +239,7 @@ pub(super) fn mark(address: Ipv4Addr) -> u32 {
 
 /// Returns the rules for bridges, which are set in the machine's own network.
 pub(super) fn bridge_rules(node: NodeId, plan: &Plan) -> String {
-    let mac = router_mac(node).map(|byte| format!("{byte:02x}")).join(":");
+    let mac = format_mac(router_mac(node));
     let redirect = |networks: Vec<(&PlannedNetwork, Option<Ipv6Subnet>)>| {
         let from = networks
             .iter()
@@ -277,6 +277,11 @@ pub(super) fn delete_bridge_rules(node: NodeId) -> String {
 pub(super) fn router_mac(node: NodeId) -> [u8; 6] {
     let digest = Sha256::digest(format!("router {node}"));
     [0x02, digest[0], digest[1], digest[2], digest[3], digest[4]]
+}
+
+/// Returns a MAC address as `nft` reads it.
+pub(super) fn format_mac(mac: [u8; 6]) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
 fn table(node: NodeId) -> String {

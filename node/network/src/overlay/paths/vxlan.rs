@@ -19,6 +19,7 @@ use shoal_protocol::overlay_path::{PathKey, PathKind};
 
 use super::device::{Device, FoundPeer, Peer, Site, interface, random_secret};
 use crate::kernel::{self, ignore_errno, link_by_name, nft, os_error};
+use crate::overlay::nftables::format_mac;
 
 /// The VXLAN network identifier, far from those that Docker and flannel count up from.
 const VNI: u32 = 0x73_686c;
@@ -167,10 +168,6 @@ fn parse_entry(message: &NeighbourMessage) -> Option<Entry> {
     }
     // The kernel adds entries for multicast groups by itself.
     Some((message.header.family, address.filter(|address| !address.is_multicast())?, mac?))
-}
-
-fn format_mac(mac: [u8; 6]) -> String {
-    mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
 /// Returns the rules that accept each peer's frames from its own addresses, and drop all others.

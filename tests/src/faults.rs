@@ -1,6 +1,7 @@
 //! The faults that `chaos`, `rivals` and `calls` of `scripts/lab` cause in a test cluster, and the flags that these
 //! commands share. Each of them decides when a fault begins and ends, and what has to hold meanwhile.
 
+use std::ops::Range;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -55,8 +56,8 @@ pub struct ActiveFault<'a> {
     lab: &'a Lab,
     fault: Fault,
     at: usize,
-    /// The moment from which the fault held.
-    pub since: Instant,
+    /// The time in which the fault took hold.
+    pub onset: Range<Instant>,
 }
 
 impl Fault {
@@ -69,8 +70,8 @@ impl Fault {
     pub fn begin_between(self, lab: &Lab, at: usize, other: usize) -> Result<ActiveFault<'_>> {
         let node = lab.node(at);
         // Cutting a cable takes some milliseconds, in which the node still accepts requests.
-        let done = |()| Instant::now();
-        let since = match self {
+        let done = |()| Instant::now()..Instant::now();
+        let onset = match self {
             Self::Cut => lab.cut(&[at]).map(done),
             Self::Kill => node.kill_daemon().map(done),
             Self::Restart => node.stop().map(done),
@@ -80,11 +81,11 @@ impl Fault {
             Self::Loss => lose(at, other, LOSS_PERCENT).map(done),
             Self::Role => {
                 change_role(lab, at, "demote");
-                Ok(Instant::now())
+                Ok(done(()))
             }
             Self::All => lab.nodes().try_for_each(|node| node.crash().map(drop)).map(done),
         }?;
-        Ok(ActiveFault { lab, fault: self, at, since })
+        Ok(ActiveFault { lab, fault: self, at, onset })
     }
 }
 

@@ -1,6 +1,7 @@
 //! Sends requests at a steady rate through published ports, each on a new connection, and records the results.
 
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
@@ -106,30 +107,31 @@ impl Drop for Load {
     }
 }
 
-/// The result of a load, relative to the moment of a fault.
+/// The result of a load, relative to the onset of a fault.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Number of all requests.
     pub all: usize,
-    /// Errors of the requests that ended before the moment.
+    /// Errors of the requests that ended before the onset.
     pub failed_before: Vec<String>,
-    /// Number of requests that were open at the moment.
+    /// Number of requests that were open during the onset.
     pub open: usize,
     /// Number of the open requests that failed.
     pub failed_open: usize,
-    /// Errors of the requests that started after the moment. There should be none.
+    /// Errors of the requests that started after the onset. There should be none.
     pub failed_after: Vec<String>,
 }
 
 impl Tally {
-    /// Counts requests by whether they ended before `moment`, were open then, or started later.
-    pub fn of(requests: &[Request], moment: Instant) -> Self {
+    /// Counts requests by whether they ended before `onset`, were open then, or started later. The onset is a span, as
+    /// the first process that is killed can reset a connection before the last one has got its signal.
+    pub fn of(requests: &[Request], onset: &Range<Instant>) -> Self {
         let mut tally = Self { all: requests.len(), ..Self::default() };
         for request in requests {
             let failure = request.result.as_ref().err();
-            if request.begun > moment {
+            if request.begun > onset.end {
                 tally.failed_after.extend(failure.cloned());
-            } else if request.ended >= moment {
+            } else if request.ended >= onset.start {
                 tally.open += 1;
                 tally.failed_open += usize::from(failure.is_some());
             } else {
@@ -140,7 +142,7 @@ impl Tally {
     }
 
     /// Returns a description of each failure that the fault does not excuse: those of requests that were not open at
-    /// the moment.
+    /// its onset.
     pub fn faults(&self) -> Vec<String> {
         let before = self.failed_before.iter().map(|error| format!("a request before the fault failed: {error}"));
         let after = self.failed_after.iter().map(|error| format!("a request begun after the fault failed: {error}"));
@@ -153,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_sorted_around_the_moment() {
+    fn requests_are_sorted_around_the_onset() {
         let origin = Instant::now();
         let at = |ms| origin + Duration::from_millis(ms);
         let request = |begun, ended, ok: bool| Request {
@@ -171,12 +173,14 @@ mod tests {
             request(1, 5, false),
             request(8, 12, false),
             request(9, 12, true),
+            request(9, 11, false),
             request(11, 13, false),
+            request(13, 15, false),
         ];
-        let tally = Tally::of(&requests, at(10));
-        assert_eq!((tally.all, tally.open, tally.failed_open), (5, 2, 1));
+        let tally = Tally::of(&requests, &(at(10)..at(12)));
+        assert_eq!((tally.all, tally.open, tally.failed_open), (7, 4, 3));
         assert_eq!(tally.failed_before, ["failed 1"]);
-        assert_eq!(tally.failed_after, ["failed 11"]);
+        assert_eq!(tally.failed_after, ["failed 13"]);
         assert_eq!(tally.faults().len(), 2);
     }
 }

@@ -243,7 +243,8 @@ fn kill_under_load(lab: &Lab, report: &mut Report, victim: usize, replicas: usiz
     let load = Load::start(lab, &survivors, PUBLISHED, LOAD_PER_SECOND);
     // Sends some requests before the kill, to compare with.
     std::thread::sleep(Duration::from_secs(1));
-    let moment = lab.node(victim).crash()?;
+    let onset = lab.node(victim).crash()?;
+    let moment = onset.start;
     report.detail(&format!("killed its daemon and {} tasks", lost.len()));
     let what = format!("{replicas} replicas run on the others");
     wait_until(&what, MOVE_WAIT, || {
@@ -252,7 +253,7 @@ fn kill_under_load(lab: &Lab, report: &mut Report, victim: usize, replicas: usiz
     report.measured(&what, moment.elapsed());
     wait_well(lab, report, replicas)?;
     let repaired = moment.elapsed().as_secs_f64();
-    let tally = Tally::of(&load.stop()?, moment);
+    let tally = Tally::of(&load.stop()?, &onset);
     report.detail(&format!(
         "{} requests; {} were open at the kill and {} of those failed; of those begun later {} failed",
         tally.all,
@@ -291,7 +292,7 @@ fn come_back(lab: &Lab, report: &mut Report, index: usize, lost: BTreeSet<String
 fn kill_the_holder(lab: &Lab, report: &mut Report) -> Result<()> {
     let (holder, _) = wait_for("leases are held", SEE_WAIT, || evidence::holder_of_most(lab, 1))?;
     report.run(lab, holder, &["status"])?;
-    let moment = lab.node(holder).crash()?;
+    let moment = lab.node(holder).crash()?.start;
     report.detail(&format!("killed node {holder}"));
     let asked = (1..=3).find(|index| *index != holder).context("no node is left")?;
     report.run(lab, asked, &["service", "scale", "http=3"])?;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -286,8 +287,8 @@ impl Node<'_> {
     }
 
     /// Kills all processes of the node at once with SIGKILL: daemon, supervisors, containers and engine. Returns
-    /// the time at which all of them had got the signal.
-    pub fn crash(self) -> Result<Instant> {
+    /// the time from the first signal to the last.
+    pub fn crash(self) -> Result<Range<Instant>> {
         let data_dir = self.data_dir();
         let processes = || {
             let mut pids = process::of_data_dir(&data_dir);
@@ -298,8 +299,9 @@ impl Node<'_> {
             pids
         };
         let held = process::hold(processes());
+        let start = Instant::now();
         process::signal(&held, Signal::KILL);
-        let killed_at = Instant::now();
+        let onset = start..Instant::now();
         let id = self.id().unwrap_or_default();
         process::thaw(&id);
         self.wait_gone("all its processes are gone", || {
@@ -313,7 +315,7 @@ impl Node<'_> {
         if !id.is_empty() {
             remove_from_memory(&id)?;
         }
-        Ok(killed_at)
+        Ok(onset)
     }
 
     fn wait_gone(self, what: &str, gone: impl Fn() -> bool) -> Result<()> {

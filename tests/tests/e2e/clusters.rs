@@ -171,7 +171,7 @@ fn outlive(lab: &Lab, program: &Program) -> Result<()> {
     println!("{name}: updated after {:.1?}", start.elapsed());
 
     let lost = lab.node(3);
-    let start = lost.crash()?;
+    let start = lost.crash()?.start;
     wait_whole(lab, program, MEMBERS)?;
     println!("{name}: whole without a node after {:.1?}", start.elapsed());
     lost.start_and_wait(crate::START_WAIT)?;

@@ -32,15 +32,15 @@ fn tasks_move(lab: &Lab) -> Result<()> {
         let load = Load::start(lab, &others[..1], PUBLISHED, 200);
         std::thread::sleep(Duration::from_secs(1));
         // Cutting takes some milliseconds, in which the node still accepts requests. Those are open at the fault.
-        let moment = if cable {
+        let onset = if cable {
             lab.cut(&[victim])?;
-            Instant::now()
+            Instant::now()..Instant::now()
         } else {
             lab.node(victim).crash()?
         };
         wait_well(lab, 10, &[victim])?;
-        println!("node {victim}, cable {cable}: well again after {:.2} s", moment.elapsed().as_secs_f64());
-        let tally = Tally::of(&load.stop()?, moment);
+        println!("node {victim}, cable {cable}: well again after {:.2} s", onset.start.elapsed().as_secs_f64());
+        let tally = Tally::of(&load.stop()?, &onset);
         println!("{} requests, {} open at the fault, {} of those failed", tally.all, tally.open, tally.failed_open);
         ensure!(tally.faults().is_empty(), "{}", tally.faults().join("; "));
         if cable {

@@ -309,7 +309,7 @@ fn loses_a_node(lab: &Lab, http: &BTreeMap<String, Place>, shop: &Place) -> Resu
         Ok(led_away.is_some())
     })?;
     let (victim, socket) = led_away.context("all run on one node")?;
-    let died = lab.node(victim).crash()?;
+    let died = lab.node(victim).crash()?.end;
     let lost: BTreeSet<&String> = http.iter().filter(|(_, place)| place.node == victim).map(|(task, _)| task).collect();
     let mut longest = Duration::ZERO;
     let mut answered = None;

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -49,8 +50,8 @@ impl Loss {
         }
     }
 
-    /// Makes a node fail. Returns the time just before that.
-    pub(crate) fn inflict(self, node: Node<'_>) -> Result<Instant> {
+    /// Makes a node fail. Returns the onset of the fault, which starts just before that.
+    pub(crate) fn inflict(self, node: Node<'_>) -> Result<Range<Instant>> {
         match self {
             Self::Crash => node.crash(),
             Self::Cut | Self::CutThenKill => {
@@ -59,7 +60,7 @@ impl Loss {
                 if self == Self::CutThenKill {
                     node.crash()?;
                 }
-                Ok(start)
+                Ok(start..start)
             }
         }
     }
@@ -164,7 +165,7 @@ impl Cluster for Lab {
             .map(|seen| seen.slot)
             .collect();
         ensure!(missing.len() == lost.len(), "not all tasks of the victim answered before");
-        let start = loss.inflict(self.node(victim))?;
+        let start = loss.inflict(self.node(victim))?.start;
         let address = SocketAddr::new(self.node(through).address(), PORT);
         http::in_namespace(self.client_namespace().as_deref(), || {
             while !missing.is_empty() {

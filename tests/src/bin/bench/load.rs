@@ -33,11 +33,11 @@ fn lose(printer: &Printer, lab: &Lab, loss: Loss, kind: &str, victim: usize) -> 
     let load = Load::start(lab, &[through], PORT, PER_SECOND);
     let started = Instant::now();
     std::thread::sleep(BEFORE);
-    let moment = loss.inflict(lab.node(victim))?;
+    let onset = loss.inflict(lab.node(victim))?;
     std::thread::sleep(AFTER);
     let requests = load.stop()?;
     let seconds = started.elapsed().as_secs_f64();
-    let tally = Tally::of(&requests, moment);
+    let tally = Tally::of(&requests, &onset);
     tally.faults().iter().take(10).for_each(|fault| eprintln!("{fault}"));
     let slowest = requests.iter().map(|request| request.ended.duration_since(request.begun)).max().unwrap_or_default();
     let name = |part: &str| match loss {

@@ -166,7 +166,7 @@ impl Run {
         let others: Vec<usize> = (1..=self.lab.config.nodes).filter(|index| *index != victim).collect();
         let load = Load::start(&self.lab, &others, PORT, LOAD_PER_SECOND);
         let ongoing = fault.begin(&self.lab, victim)?;
-        let since = ongoing.since;
+        let onset = ongoing.onset.clone();
         let lasting = if fault == Fault::Pause {
             ongoing.end_after(Duration::from_millis(self.rng.random_range(100..5000)))?;
             None
@@ -174,8 +174,8 @@ impl Run {
             self.converge(&format!("after the {name}, the node's tasks run elsewhere"), &BTreeSet::from([victim]))?;
             Some(ongoing)
         };
-        let took = since.elapsed();
-        let faults = Tally::of(&load.stop()?, since).faults();
+        let took = onset.start.elapsed();
+        let faults = Tally::of(&load.stop()?, &onset).faults();
         self.violations.extend(faults.into_iter().map(|fault| format!("{name} of node {victim}: {fault}")));
         self.report(name, victim, Some(took));
         lasting.map_or(Ok(()), ActiveFault::end)

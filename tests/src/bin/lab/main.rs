@@ -163,7 +163,7 @@ fn run(args: Args) -> Result<ExitCode> {
                 Lab::open(&args.dir)?.down()?;
             }
         }
-        Command::Crash { i } => drop(node_of(&args.dir, i)?.node(i).crash()?),
+        Command::Crash { i } => node_of(&args.dir, i)?.node(i).crash().map(drop)?,
         Command::Kill { i } => node_of(&args.dir, i)?.node(i).kill_daemon()?,
         Command::Stop { i } => node_of(&args.dir, i)?.node(i).stop()?,
         Command::Start { i } => drop(node_of(&args.dir, i)?.node(i).start_and_wait(START_WAIT)?),

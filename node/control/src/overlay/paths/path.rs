@@ -24,8 +24,12 @@ const ROUND_TRIP_MAX: Duration = Duration::from_millis(700);
 /// Number of unanswered probes in a row that take a path down.
 const PROBES_TO_FAIL: u32 = 10;
 
-/// A path comes up when the answered probes of full size outnumber the lost ones by this.
-const PROBES_TO_RECOVER: u32 = 4;
+/// Number of lost probes that one reply of full size makes up for. While a path is down, the stream that carries its
+/// packets may fill the link's queue, which then drops half of the probes.
+const REPLY_SCORE: u32 = 2;
+
+/// Score at which a path comes up.
+const SCORE_TO_RECOVER: u32 = 4 * REPLY_SCORE;
 
 /// Size of a small probe: the headers of IPv4 and ICMP.
 const SMALL_PROBE_BYTES: u16 = 28;
@@ -87,8 +91,8 @@ pub(super) struct Path {
     /// Size of the last probe. Only a reply of that size answers it.
     probe_bytes: u16,
     unanswered: u32,
-    /// Answered probes of full size less the lost ones, while the path is down.
-    answered: u32,
+    /// Rises with replies of full size and falls with lost probes, while the path is down.
+    score: u32,
     /// Time of the last reply while the path is down.
     last_reply: Option<Time>,
     /// Time since which the current endpoint is tried in vain.
@@ -104,7 +108,7 @@ impl Path {
             next_full_size: first_probe,
             probe_bytes: 0,
             unanswered: 0,
-            answered: 0,
+            score: 0,
             last_reply: None,
             tried_since: first_probe,
             obstacle: None,
@@ -119,18 +123,20 @@ impl Path {
         self.obstacle
     }
 
-    /// Returns the size of the probe to send now. A path that is down gets one of full size only after a reply.
+    /// Returns the size of the probe to send now. A path that is down gets one of full size only after a reply, or if
+    /// one has passed lately.
     pub(super) fn probe(&mut self, now: Time) -> u16 {
         if self.config.is_up && self.unanswered >= PROBES_TO_FAIL {
             *self = Self::new(PathConfig { is_up: false, ..self.config }, now);
         }
         if self.unanswered > 0 {
-            self.answered = self.answered.saturating_sub(1);
+            self.score = self.score.saturating_sub(1);
         }
         let (is_full_size, next_probe) = if self.config.is_up {
             (self.next_full_size <= now, now + RETRY_DELAY)
         } else {
-            (self.unanswered == 0 && self.last_reply.is_some(), next_interval(now + ROUND_TRIP_MAX))
+            let may_pass = self.unanswered == 0 || now < self.next_full_size;
+            (may_pass && self.last_reply.is_some(), next_interval(now + ROUND_TRIP_MAX))
         };
         self.next_probe = next_probe;
         self.unanswered = self.unanswered.saturating_add(1);
@@ -149,8 +155,8 @@ impl Path {
         }
         if !self.config.is_up {
             self.last_reply = Some(now);
-            self.answered += u32::from(is_full_size);
-            self.config.is_up = self.answered >= PROBES_TO_RECOVER;
+            self.score += u32::from(is_full_size) * REPLY_SCORE;
+            self.config.is_up = self.score >= SCORE_TO_RECOVER;
         }
         self.obstacle.take_if(|_| self.config.is_up);
         self.next_probe = if self.config.is_up { next_interval(now) } else { now };

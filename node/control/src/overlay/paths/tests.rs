@@ -153,6 +153,23 @@ fn neither_lost_probes_nor_a_pause_change_the_path() {
 }
 
 #[test]
+fn a_path_comes_up_on_a_congested_link_but_not_on_a_broken_one() {
+    // Each pattern repeats, with a plus for a probe that is answered.
+    for (pattern, is_up) in [("++-", true), ("++--", true), ("++-+-+-+-", true), ("++------", false), ("+-", false)] {
+        let config = PathConfig { is_up: false, ..Pair::connected().nodes[0].configs()[0] };
+        let mut path = Path::new(config, Time(0));
+        for outcome in pattern.chars().cycle().take(40) {
+            let now = path.probe_due();
+            let bytes = path.probe(now);
+            if outcome == '+' {
+                path.handle_reply(bytes, now);
+            }
+        }
+        assert_eq!(path.config.is_up, is_up, "{pattern}");
+    }
+}
+
+#[test]
 fn a_dead_node_is_no_obstacle() {
     let mut pair = Pair::connected();
     (pair.mtu, pair.are_linked) = (0, false);

@@ -149,7 +149,8 @@ fn connections_with_a_large_mtu_stay_through_an_upgrade() -> Result<()> {
         2,
         |config| config.bin_dir = old,
         |lab| {
-            lab.node(2).set_link(Link::wan(2, 0.0, 5.0))?;
+            // In a queue of a few packets, one transfer can lock the other out for a minute (RFC 2309, section 2).
+            lab.node(2).set_link(Link { queue: Duration::from_millis(100), ..Link::wan(2, 0.0, 5.0) })?;
             let networks = Network::both(lab, &["--opt", "com.docker.network.driver.mtu=9000"])?;
             let transfers = [Transfer::start(&networks[0].route()?, 1)?, Transfer::start(&networks[1].route()?, 1)?];
             for node in lab.nodes() {

@@ -13,12 +13,13 @@ use shoal_protocol::{Key, Record};
 use shoal_tests::released::{PASSPHRASE, Release, formats};
 
 /// Commits that count as released, with what they lack.
-const RELEASED: [(&str, &[&str]); 4] = [
+const RELEASED: [(&str, &[&str]); 5] = [
     // Its messages are not spoken any more: its daemons are all stopped for the upgrade.
     ("c7ddfca", &["formats.txt", "handshakes.txt", "backup"]),
     ("147022e", &[]),
     ("f75c736", &[]),
     ("e5d2c45", &[]),
+    ("984fa14", &[]),
 ];
 
 const FILES: [&str; 7] =

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use shoal_tests::lab::Driver;
+use shoal_tests::lab::{Driver, IMAGE, Lab};
 use shoal_tests::released::{Release, populate, surface};
 use shoal_tests::wait::wait_until;
 
@@ -23,11 +23,17 @@ fn open(release: &Release) -> Result<()> {
         }
         wait_until("both nodes are ready", WAIT, || cluster.all_ready())?;
         cluster.load_image()?;
-        populate::settle(&cluster)?;
         let wanted = release.lines("stored.txt")?;
+        let is_since_0_3 = wanted.iter().any(|line| line.starts_with("/services site "));
+        if !is_since_0_3 {
+            populate::settle(&cluster)?;
+        }
         let found = surface::stored(&cluster)?;
         let lost: Vec<&String> = wanted.difference(&found).collect();
         ensure!(lost.is_empty(), "stored and not there, or changed: {lost:#?}");
+        if is_since_0_3 {
+            deploy_again(&cluster)?;
+        }
         let kept = fs::read_to_string(manager.data_dir().join(populate::KEPT)).context("the volume's file")?;
         ensure!(kept == populate::KEPT_TEXT, "the volume has {kept:?}");
         let offered = release.lines("surface.txt")?;
@@ -42,6 +48,14 @@ fn open(release: &Release) -> Result<()> {
         Ok(())
     })();
     check(&cluster, result).with_context(|| release.commit())
+}
+
+/// Since 0.3, services are pinned to the ID of their image. A record holds no images, and today's build has another ID.
+fn deploy_again(lab: &Lab) -> Result<()> {
+    for service in ["agent", "copied", "data", "full", "http", "nightly", "site", "udp"] {
+        lab.node(1).shoal().ok(&["service", "update", "--detach", "--image", IMAGE, service])?;
+    }
+    populate::settle(lab)
 }
 
 #[test]
